@@ -1,12 +1,11 @@
-//! The macros that make a module of a merge.
+//! Macros that export a Rust type as a WebAssembly module.
 //!
-//! Promises: they convert and do not decide; they need nothing of the crate that
-//! calls them but a type. In a native build they export nothing, and only check
-//! that the type has what the module needs. One call to a crate: a module has
-//! one `fold`.
+//! The generated code only converts arguments and results. In a native build the macros export
+//! nothing and only check trait bounds. A module has one `fold`, so a crate can export only one
+//! type.
 
-/// Makes this crate a module that folds with a [`Reconciler`](crate::Reconciler)
-/// (or a [`JsonMerge`](crate::JsonMerge), which is one).
+/// Exports a [`Reconciler`](crate::Reconciler) or [`JsonMerge`](crate::JsonMerge) as this crate's
+/// module.
 #[macro_export]
 macro_rules! export {
     ($merge:ty) => {
@@ -19,8 +18,8 @@ macro_rules! export {
                 const VERSION: &'static str = env!("CARGO_PKG_VERSION");
             }
 
-            const fn is_a_reconciler<M: $crate::Reconciler>() {}
-            is_a_reconciler::<$merge>();
+            const fn assert_reconciler<M: $crate::Reconciler>() {}
+            assert_reconciler::<$merge>();
 
             #[cfg(target_arch = "wasm32")]
             $crate::bindings::reconciler::export_reconciler!(
@@ -30,8 +29,8 @@ macro_rules! export {
     };
 }
 
-/// Makes this crate a module of a [`DataType`](crate::DataType) (or a
-/// [`JsonDataType`](crate::JsonDataType), which is one).
+/// Exports a [`DataType`](crate::DataType) or [`JsonDataType`](crate::JsonDataType) as this crate's
+/// module.
 #[macro_export]
 macro_rules! export_data_type {
     ($merge:ty) => {
@@ -44,8 +43,8 @@ macro_rules! export_data_type {
                 const VERSION: &'static str = env!("CARGO_PKG_VERSION");
             }
 
-            const fn is_a_data_type<M: $crate::DataType>() {}
-            is_a_data_type::<$merge>();
+            const fn assert_data_type<M: $crate::DataType>() {}
+            assert_data_type::<$merge>();
 
             #[cfg(target_arch = "wasm32")]
             $crate::bindings::data_type::export_data_type!(
@@ -55,8 +54,8 @@ macro_rules! export_data_type {
     };
 }
 
-/// Adds to a module of [`export_data_type!`](crate::export_data_type) that its type
-/// [counts operations once](crate::CountsOnce).
+/// Exports [deduplication of retries](crate::CountsOnce). Use together with
+/// [`export_data_type!`](crate::export_data_type).
 #[macro_export]
 macro_rules! export_once {
     ($merge:ty) => {
@@ -80,8 +79,8 @@ macro_rules! export_once {
     };
 }
 
-/// Adds to a module of [`export_data_type!`](crate::export_data_type) what its type says to
-/// [strict tables](crate::Strict).
+/// Exports support for [strict tables](crate::Strict). Use together with
+/// [`export_data_type!`](crate::export_data_type).
 #[macro_export]
 macro_rules! export_strict {
     ($merge:ty) => {
@@ -105,8 +104,8 @@ macro_rules! export_strict {
     };
 }
 
-/// Adds to a module of [`export_data_type!`](crate::export_data_type) that clients
-/// [edit](crate::Editable) its type.
+/// Exports support for [collaborative editing](crate::Editable). Use together with
+/// [`export_data_type!`](crate::export_data_type).
 #[macro_export]
 macro_rules! export_editing {
     ($merge:ty) => {
@@ -130,7 +129,7 @@ macro_rules! export_editing {
     };
 }
 
-/// Adds to a module which of its values are [equal in meaning](crate::Meaning).
+/// Adds a [semantic equality](crate::Meaning) function to the module's exports.
 #[macro_export]
 macro_rules! export_meaning {
     ($merge:ty) => {
@@ -143,8 +142,8 @@ macro_rules! export_meaning {
                 const VERSION: &'static str = env!("CARGO_PKG_VERSION");
             }
 
-            const fn has_a_meaning<M: $crate::Meaning>() {}
-            has_a_meaning::<$merge>();
+            const fn assert_meaning<M: $crate::Meaning>() {}
+            assert_meaning::<$merge>();
 
             #[cfg(target_arch = "wasm32")]
             $crate::bindings::meaning::export_meaning!(
@@ -154,8 +153,7 @@ macro_rules! export_meaning {
     };
 }
 
-/// Makes this crate a module of a [`JsonStrictType`](crate::JsonStrictType): one for strict tables
-/// only.
+/// Exports a [`JsonStrictType`](crate::JsonStrictType) as a module for strict tables only.
 #[macro_export]
 macro_rules! export_strict_type {
     ($state:ty) => {
@@ -164,11 +162,11 @@ macro_rules! export_strict_type {
     };
 }
 
-/// What a macro says of the crate that it is called in. Not for authors.
+/// Passes the calling crate's type and version from the export macros to the bindings. Internal.
 #[doc(hidden)]
 pub trait Package {
     type Merge;
-    /// The crate's, which this crate cannot see.
+    /// The version of the calling crate, which the SDK cannot read itself.
     const VERSION: &'static str;
 }
 
@@ -189,7 +187,7 @@ mod reconciler {
 
         fn fold(item: Item, siblings: Vec<Sibling>) -> Result<Outcome, String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             P::Merge::fold(&item, &siblings)
         }
     }
@@ -197,7 +195,7 @@ mod reconciler {
     impl<P: Package<Merge: Reconciler>> samples::Guest for P {
         fn generate(seed: u64, count: u32) -> Vec<Vec<u8>> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             P::Merge::samples(seed, count)
         }
     }
@@ -220,7 +218,7 @@ mod data_type {
 
         fn fold(item: Item, siblings: Vec<Sibling>) -> Result<Outcome, String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             P::Merge::fold(&item, &siblings)
         }
     }
@@ -233,27 +231,21 @@ mod data_type {
             event: data_type::Event,
         ) -> Result<Vec<u8>, String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
-            let event = Event {
-                dot: event.dot,
-                written_at: event.written_at,
-            };
+            crate::words::install_panic_hook();
+            let event = Event { dot: event.dot, written_at: event.written_at };
             P::Merge::apply(&item, state.as_deref(), &operation, &event)
         }
 
         fn render(state: Vec<u8>) -> Result<data_type::View, String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             let view = P::Merge::render(&state)?;
-            Ok(data_type::View {
-                body: view.body,
-                content_type: view.content_type.to_owned(),
-            })
+            Ok(data_type::View { body: view.body, content_type: view.content_type.to_owned() })
         }
 
         fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             P::Merge::operations(seed, count)
         }
     }
@@ -272,10 +264,7 @@ mod once {
             operation: Vec<u8>,
             attempt: once::Attempt,
         ) -> Result<Vec<u8>, String> {
-            let event = Event {
-                dot: attempt.dot,
-                written_at: attempt.written_at,
-            };
+            let event = Event { dot: attempt.dot, written_at: attempt.written_at };
             P::Merge::apply_once(&item, state.as_deref(), &operation, &event, attempt.name)
         }
     }
@@ -294,7 +283,7 @@ mod strict {
 
         fn check(operation: Vec<u8>) -> Result<(), String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             P::Merge::check(&operation)
         }
     }
@@ -315,7 +304,7 @@ mod editing {
             written_at: u64,
         ) -> Result<Vec<u8>, String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             let span = |editing::Span { actor, first, last }| Span { actor, first, last };
             let change = Change {
                 body: change.body,

@@ -1,22 +1,17 @@
-//! Merges of typed JSON.
+//! Adapters for merging typed JSON values.
 //!
-//! Promises: the author writes the merge of two values and nothing else. What
-//! folds it over siblings keeps the rules that are easily got wrong:
+//! You implement the merge of two values, and the adapter handles the error-prone parts:
 //!
-//! - a tombstone contributes nothing, and only tombstones leave the item
-//!   deleted;
-//! - a value that is not of the type is refused with
-//!   [`JsonMerge::EXPECTED`] and what is wrong with it, the same text in any
-//!   order of the siblings;
-//! - what is written is canonical: no spaces, the names of every object sorted,
-//!   so that equal values are equal bytes, even from a `HashMap`.
+//! - tombstones are skipped, and the item is deleted only if all siblings are tombstones;
+//! - a value that fails to parse is rejected with [`JsonMerge::EXPECTED`] and the parse error,
+//!   independent of sibling order;
+//! - output is canonical (no whitespace, sorted object keys), so equal values have equal bytes,
+//!   even from a `HashMap`.
 //!
-//! Not promised: that equal lists are equal when their order is by chance (use a
-//! `BTreeSet`, not a `HashSet` or `Vec`), that fields which the type does not
-//! name survive (`#[serde(deny_unknown_fields)]` refuses them instead), or that
-//! the merge is lawful, which the law check searches. Nor that numbers equal in
-//! value are equal bytes when the type keeps them as written (`1` and `1.0` in a
-//! `serde_json::Value`): [`text`] is for such.
+//! The adapter does not sort arrays (use a `BTreeSet`, not a `HashSet` or `Vec`), preserve unknown
+//! fields (`#[serde(deny_unknown_fields)]` rejects them instead), or enforce the merge laws, which
+//! the law check tests. It also does not normalize numbers such as `1` and `1.0` in a
+//! `serde_json::Value`; use [`text`] for that.
 
 pub mod text;
 
@@ -25,53 +20,50 @@ use serde::de::DeserializeOwned;
 
 use crate::{DataType, Dice, Event, Item, Outcome, Reconciler, Sibling, View, fold_values};
 
-/// Values that are JSON, and merge two by two. Every such type is a
-/// [`Reconciler`].
+/// A JSON value with a pairwise merge. Every implementor is a [`Reconciler`].
 pub trait JsonMerge: Serialize + DeserializeOwned {
-    /// One line for people: what a fold does.
+    /// A one-line description of the merge.
     const SUMMARY: &'static str;
-    /// What a value is, with an example: the beginning of every refusal.
+    /// Describes a valid value, with an example. Used as the prefix of parse errors.
     const EXPECTED: &'static str;
-    /// As [`Reconciler::EAGER`].
+    /// Whether siblings may be merged before a client reads them. See [`Reconciler::EAGER`].
     const EAGER: bool = false;
 
-    /// One value of two. Lawful when `a.merge(b)` equals `b.merge(a)`,
-    /// `a.merge(a)` equals `a`, and of three it does not matter which two are
-    /// merged first: a union, a maximum, or those of each field.
+    /// Merges two values. Must be commutative, associative and idempotent, like a union, a maximum,
+    /// or one of those per field.
     fn merge(self, other: Self) -> Self;
 
-    /// A value for the law check. A good one collides with others: few names,
-    /// small numbers, now and then nothing.
-    fn sample(dice: &mut Dice) -> Self;
+    /// Generates a value for the law check. Good samples collide: use few keys, small numbers and
+    /// some empty values.
+    fn sample(rng: &mut Dice) -> Self;
 }
 
-/// A state that is JSON, with operations that are JSON. Every such type is a
-/// [`DataType`].
+/// A CRDT whose state and operations are JSON. Every implementor is a [`DataType`].
 pub trait JsonDataType: Serialize + DeserializeOwned + Default {
-    /// What clients send. It is serialised for samples alone.
+    /// The operation that clients send. `Serialize` is needed only for samples.
     type Operation: Serialize + DeserializeOwned;
-    /// What clients see.
+    /// The representation returned to clients.
     type View: Serialize;
 
-    /// One line for people: what operations do.
+    /// A one-line description of the data type.
     const SUMMARY: &'static str;
-    /// What an operation is, with an example: the beginning of every refusal.
+    /// Describes a valid operation, with an example. Used as the prefix of parse errors.
     const EXPECTED: &'static str;
-    /// As [`DataType::EAGER`].
+    /// Whether siblings may be merged before a client reads them. See [`DataType::EAGER`].
     const EAGER: bool = true;
 
-    /// The join of two states, lawful as in [`JsonMerge::merge`].
+    /// Joins two states. Must be commutative, associative and idempotent.
     fn join(self, other: Self) -> Self;
 
-    /// One operation, which only ever moves a state forward:
-    /// `before.join(after)` equals `after`. An error refuses it.
+    /// Applies an operation, or rejects it with an error. Must be inflationary:
+    /// `before.join(after)` equals `after`.
     fn apply(&mut self, operation: Self::Operation, event: &Event) -> Result<(), String>;
 
-    /// What a client sees.
+    /// Returns the client-visible representation of the state.
     fn view(&self) -> Self::View;
 
-    /// An operation for the law check; good ones collide.
-    fn sample(dice: &mut Dice) -> Self::Operation;
+    /// Generates an operation for the law check. Good samples conflict with each other.
+    fn sample(rng: &mut Dice) -> Self::Operation;
 }
 
 impl<M: JsonMerge> Reconciler for M {
@@ -96,7 +88,7 @@ impl<D: JsonDataType> DataType for D {
     const EAGER: bool = D::EAGER;
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        match fold_values(siblings, state::<D>, D::join)? {
+        match fold_values(siblings, parse_state::<D>, D::join)? {
             Some(state) => canonical(&state).map(Outcome::Merged),
             None => Ok(Outcome::Deleted),
         }
@@ -108,14 +100,14 @@ impl<D: JsonDataType> DataType for D {
         operation: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        let mut state = before.map_or_else(|| Ok(D::default()), state::<D>)?;
+        let mut state = before.map_or_else(|| Ok(D::default()), parse_state::<D>)?;
         D::apply(&mut state, parse(operation, D::EXPECTED)?, event)?;
         canonical(&state)
     }
 
     fn render(bytes: &[u8]) -> Result<View, String> {
         Ok(View {
-            body: canonical(&state::<D>(bytes)?.view())?,
+            body: canonical(&parse_state::<D>(bytes)?.view())?,
             content_type: "application/json",
         })
     }
@@ -125,23 +117,23 @@ impl<D: JsonDataType> DataType for D {
     }
 }
 
-/// A value of the type; the error begins with what is `expected`.
+/// Deserializes JSON, prefixing any error with `expected`.
 pub fn parse<T: DeserializeOwned>(json: &[u8], expected: &str) -> Result<T, String> {
     serde_json::from_slice(json).map_err(|error| format!("{expected}: {error}"))
 }
 
-/// The one way in which this value is written: no spaces, names sorted.
+/// Serializes a value as canonical JSON, without whitespace and with sorted keys.
 pub fn canonical<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
-    let written = serde_json::to_value(value).and_then(|mut value| {
-        // A no-op, unless some crate of the build has serde_json keep orders.
+    let serialized = serde_json::to_value(value).and_then(|mut value| {
+        // A no-op unless another crate enables serde_json's `preserve_order` feature.
         value.sort_all_objects();
         serde_json::to_vec(&value)
     });
-    written.map_err(|error| format!("what came of the merge is no JSON: {error}"))
+    serialized.map_err(|error| format!("failed to serialize the result as JSON: {error}"))
 }
 
-pub(crate) fn state<D: DeserializeOwned>(bytes: &[u8]) -> Result<D, String> {
-    parse(bytes, "this is not a state of this data type")
+pub(crate) fn parse_state<D: DeserializeOwned>(bytes: &[u8]) -> Result<D, String> {
+    parse(bytes, "invalid state for this data type")
 }
 
 pub(crate) fn samples<T: Serialize>(
@@ -149,10 +141,10 @@ pub(crate) fn samples<T: Serialize>(
     count: u32,
     mut sample: impl FnMut(&mut Dice) -> T,
 ) -> Vec<Vec<u8>> {
-    let mut dice = Dice::new(seed);
-    let rolled = (0..count).map(|_| sample(&mut dice));
-    // A sample that is no JSON is none: the check then says that it has none.
-    rolled.filter_map(|value| canonical(&value).ok()).collect()
+    let mut rng = Dice::new(seed);
+    let generated = (0..count).map(|_| sample(&mut rng));
+    // Skip samples that fail to serialize. The law check reports if it has no usable samples.
+    generated.filter_map(|value| canonical(&value).ok()).collect()
 }
 
 #[cfg(test)]
@@ -165,9 +157,9 @@ mod tests {
     use crate::Dot;
 
     #[derive(Serialize, Deserialize)]
-    struct Highest(HashMap<String, u32>);
+    struct HighScores(HashMap<String, u32>);
 
-    impl JsonMerge for Highest {
+    impl JsonMerge for HighScores {
         const SUMMARY: &str = "The highest of each name";
         const EXPECTED: &str = r#"scores are an object of numbers, like {"ann":3}"#;
 
@@ -179,33 +171,23 @@ mod tests {
             self
         }
 
-        fn sample(dice: &mut Dice) -> Self {
-            let names = (0..dice.below(4)).map(|_| dice.pick(&["ann", "bob", "eve"]));
+        fn sample(rng: &mut Dice) -> Self {
+            let names = (0..rng.below(4)).map(|_| rng.pick(&["ann", "bob", "eve"]));
             let names: Vec<_> = names.collect();
-            Highest(
-                names
-                    .into_iter()
-                    .map(|name| (name.to_owned(), dice.below(3) as u32))
-                    .collect(),
+            HighScores(
+                names.into_iter().map(|name| (name.to_owned(), rng.below(3) as u32)).collect(),
             )
         }
     }
 
-    crate::export!(Highest);
+    crate::export!(HighScores);
 
     fn item() -> Item {
-        Item {
-            table: "scores".to_owned(),
-            partition_key: b"game".to_vec(),
-            sort_key: None,
-        }
+        Item { table: "scores".to_owned(), partition_key: b"game".to_vec(), sort_key: None }
     }
 
     fn dot(counter: u64) -> Dot {
-        Dot {
-            actor: vec![0xab, counter as u8],
-            counter,
-        }
+        Dot { actor: vec![0xab, counter as u8], counter }
     }
 
     fn siblings(values: &[Option<&str>]) -> Vec<Sibling> {
@@ -221,38 +203,28 @@ mod tests {
     }
 
     fn fold(values: &[Option<&str>]) -> Result<Outcome, String> {
-        <Highest as Reconciler>::fold(&item(), &siblings(values))
+        <HighScores as Reconciler>::fold(&item(), &siblings(values))
     }
 
     #[test]
-    fn writes_names_in_order_whatever_map_they_come_from() {
+    fn hash_map_keys_are_serialized_in_order() {
         let names: Vec<String> = (0..50).map(|n| format!("{n:02}")).collect();
         let scores: HashMap<&String, u32> = names.iter().map(|name| (name, 1)).collect();
         let value = serde_json::to_string(&scores).unwrap();
         let sorted: Vec<String> = names.iter().map(|name| format!("\"{name}\":1")).collect();
-        let wanted = format!("{{{}}}", sorted.join(","));
-        assert_eq!(
-            fold(&[Some(&value)]),
-            Ok(Outcome::Merged(wanted.into_bytes()))
-        );
+        let expected = format!("{{{}}}", sorted.join(","));
+        assert_eq!(fold(&[Some(&value)]), Ok(Outcome::Merged(expected.into_bytes())));
     }
 
     #[test]
-    fn tombstones_contribute_nothing() {
+    fn merge_ignores_tombstones() {
         let merged = Ok(Outcome::Merged(br#"{"ann":2,"bob":1}"#.to_vec()));
-        assert_eq!(
-            fold(&[
-                Some(r#"{"ann":2}"#),
-                None,
-                Some(r#"{ "bob": 1, "ann": 1 }"#)
-            ]),
-            merged
-        );
+        assert_eq!(fold(&[Some(r#"{"ann":2}"#), None, Some(r#"{ "bob": 1, "ann": 1 }"#)]), merged);
         assert_eq!(fold(&[None, None]), Ok(Outcome::Deleted));
     }
 
     #[test]
-    fn refuses_in_the_same_words_in_any_order() {
+    fn parse_error_is_independent_of_sibling_order() {
         let one = fold(&[Some("[]"), Some("{}"), Some(r#"{"ann":-1}"#)]);
         let other = fold(&[Some(r#"{"ann":-1}"#), Some("[]"), Some("{}")]);
         assert_eq!(one, other);
@@ -264,17 +236,17 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_values_and_follow_the_seed() {
-        let samples = <Highest as Reconciler>::samples(7, 30);
-        assert_eq!(samples, <Highest as Reconciler>::samples(7, 30));
-        assert_ne!(samples, <Highest as Reconciler>::samples(8, 30));
+    fn samples_are_valid_and_deterministic() {
+        let samples = <HighScores as Reconciler>::samples(7, 30);
+        assert_eq!(samples, <HighScores as Reconciler>::samples(7, 30));
+        assert_ne!(samples, <HighScores as Reconciler>::samples(8, 30));
         assert_eq!(samples.len(), 30);
         for sample in &samples {
-            assert!(parse::<Highest>(sample, "").is_ok());
+            assert!(parse::<HighScores>(sample, "").is_ok());
         }
     }
 
-    /// Notes under the dot that wrote each.
+    /// Notes keyed by the dot of the write that created them.
     #[derive(Serialize, Deserialize, Default)]
     struct Notes(BTreeMap<String, String>);
 
@@ -307,23 +279,18 @@ mod tests {
             self.0.values().cloned().collect()
         }
 
-        fn sample(dice: &mut Dice) -> Note {
-            Note {
-                note: dice.pick(&["milk", "eggs"]).to_owned(),
-            }
+        fn sample(rng: &mut Dice) -> Note {
+            Note { note: rng.pick(&["milk", "eggs"]).to_owned() }
         }
     }
 
     fn note(state: Option<&[u8]>, operation: &str, counter: u64) -> Result<Vec<u8>, String> {
-        let event = Event {
-            dot: dot(counter),
-            written_at: 0,
-        };
+        let event = Event { dot: dot(counter), written_at: 0 };
         <Notes as DataType>::apply(&item(), state, operation.as_bytes(), &event)
     }
 
     #[test]
-    fn operations_make_states_that_join_and_render() {
+    fn concurrent_operations_join_and_render() {
         let left = note(None, r#"{"note":"milk"}"#, 1).unwrap();
         assert_eq!(left, br#"{"ab01:1":"milk"}"#);
         let right = note(Some(&left), r#"{"note":"eggs"}"#, 2).unwrap();
@@ -336,20 +303,13 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_operation_says_why() {
-        assert_eq!(
-            note(None, r#"{"note":""}"#, 1).unwrap_err(),
-            "there is nothing to note"
-        );
+    fn rejected_operation_reports_reason() {
+        assert_eq!(note(None, r#"{"note":""}"#, 1).unwrap_err(), "there is nothing to note");
         let error = note(None, r#"{"nite":"a"}"#, 1).unwrap_err();
         assert!(
             error.starts_with(r#"an operation is {"note":"a text"}: unknown field `nite`"#),
             "{error}"
         );
-        assert!(
-            note(Some(b"[]"), r#"{"note":"a"}"#, 1)
-                .unwrap_err()
-                .starts_with("this is not a state")
-        );
+        assert!(note(Some(b"[]"), r#"{"note":"a"}"#, 1).unwrap_err().starts_with("invalid state"));
     }
 }

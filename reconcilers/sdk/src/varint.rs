@@ -1,11 +1,10 @@
-//! Varints: the codec of the data types' states.
+//! The varint codec for data type states.
 //!
-//! Promises: one number has one encoding (LEB128, shortest form, at most 64
-//! bits), so equal states are equal bytes. Reading takes any bytes at all: it
-//! never panics, never reads past the end, and reserves no memory on the word
-//! of a length that the bytes at hand do not bear out.
+//! Each number has exactly one encoding (shortest-form LEB128, at most 64 bits), so equal states
+//! have equal bytes. Decoding is safe on arbitrary input: it never panics, reads out of bounds or
+//! allocates based on an unchecked length.
 
-/// Appends `number`, seven bits to a byte, lowest first.
+/// Appends `number` as LEB128.
 pub fn put(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -14,7 +13,7 @@ pub fn put(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Appends `number` so that small ones are short whatever their sign.
+/// Appends `number` in zigzag encoding.
 pub fn put_signed(out: &mut Vec<u8>, number: i64) {
     put(out, ((number << 1) ^ (number >> 63)) as u64);
 }
@@ -25,10 +24,10 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// What is wrong with the bytes.
+/// A decoding error message.
 pub type Fault = &'static str;
 
-/// Reads what the functions above wrote.
+/// A cursor that decodes varints and length-prefixed byte strings.
 pub struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -37,14 +36,14 @@ impl<'a> Reader<'a> {
     }
 
     pub fn byte(&mut self) -> Result<u8, Fault> {
-        let (&first, rest) = self.0.split_first().ok_or("it ends too early")?;
+        let (&first, rest) = self.0.split_first().ok_or("unexpected end of input")?;
         self.0 = rest;
         Ok(first)
     }
 
-    /// As many bytes as the array has.
+    /// Reads exactly `N` bytes.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
-        let (bytes, rest) = self.0.split_first_chunk().ok_or("it ends too early")?;
+        let (bytes, rest) = self.0.split_first_chunk().ok_or("unexpected end of input")?;
         self.0 = rest;
         Ok(*bytes)
     }
@@ -75,24 +74,20 @@ impl<'a> Reader<'a> {
     }
 
     pub fn bytes(&mut self) -> Result<&'a [u8], Fault> {
-        let length = usize::try_from(self.number()?).map_err(|_| "it ends too early")?;
-        let (bytes, rest) = self.0.split_at_checked(length).ok_or("it ends too early")?;
+        let length = usize::try_from(self.number()?).map_err(|_| "unexpected end of input")?;
+        let (bytes, rest) = self.0.split_at_checked(length).ok_or("unexpected end of input")?;
         self.0 = rest;
         Ok(bytes)
     }
 
-    /// Whether nothing is left.
+    /// Returns whether all input has been consumed.
     pub fn is_done(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Done: nothing may be left.
+    /// Finishes decoding. Fails if there are trailing bytes.
     pub fn end(self) -> Result<(), Fault> {
-        if self.0.is_empty() {
-            Ok(())
-        } else {
-            Err("bytes are left over")
-        }
+        if self.0.is_empty() { Ok(()) } else { Err("trailing bytes") }
     }
 }
 
@@ -102,29 +97,27 @@ mod tests {
 
     use super::*;
 
-    fn unsigned(bytes: &[u8]) -> Result<u64, Fault> {
+    fn decode_unsigned(bytes: &[u8]) -> Result<u64, Fault> {
         let mut reader = Reader::new(bytes);
         let number = reader.number()?;
         reader.end().map(|()| number)
     }
 
     #[test]
-    fn edges() {
-        assert_eq!(unsigned(&[0]), Ok(0));
-        assert_eq!(unsigned(&[0x80, 1]), Ok(128));
+    fn decodes_boundary_values() {
+        assert_eq!(decode_unsigned(&[0]), Ok(0));
+        assert_eq!(decode_unsigned(&[0x80, 1]), Ok(128));
         assert_eq!(
-            unsigned(&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1]),
+            decode_unsigned(&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1]),
             Ok(u64::MAX)
         );
-        assert!(unsigned(&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2]).is_err());
-        assert!(unsigned(&[0x80, 0]).is_err(), "not the shortest form");
-        assert!(unsigned(&[0x80]).is_err(), "cut short");
-        assert!(unsigned(&[]).is_err());
         assert!(
-            Reader::new(&[0xff, 0xff, 0xff, 0xff, 0xff, 1, b'a'])
-                .bytes()
-                .is_err()
+            decode_unsigned(&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2]).is_err()
         );
+        assert!(decode_unsigned(&[0x80, 0]).is_err(), "not the shortest form");
+        assert!(decode_unsigned(&[0x80]).is_err(), "cut short");
+        assert!(decode_unsigned(&[]).is_err());
+        assert!(Reader::new(&[0xff, 0xff, 0xff, 0xff, 0xff, 1, b'a']).bytes().is_err());
     }
 
     proptest! {
@@ -132,7 +125,7 @@ mod tests {
         fn unsigned_round_trip(number: u64) {
             let mut bytes = Vec::new();
             put(&mut bytes, number);
-            prop_assert_eq!(unsigned(&bytes), Ok(number));
+            prop_assert_eq!(decode_unsigned(&bytes), Ok(number));
         }
 
         #[test]
@@ -142,13 +135,13 @@ mod tests {
             prop_assert_eq!(Reader::new(&bytes).signed(), Ok(number));
         }
 
-        /// One number, one encoding: whatever is read is written back the same.
+        /// Any input that decodes must re-encode to the same bytes.
         #[test]
         fn canonical(bytes in proptest::collection::vec(any::<u8>(), 0..12)) {
-            if let Ok(number) = unsigned(&bytes) {
-                let mut again = Vec::new();
-                put(&mut again, number);
-                prop_assert_eq!(again, bytes);
+            if let Ok(number) = decode_unsigned(&bytes) {
+                let mut encoded = Vec::new();
+                put(&mut encoded, number);
+                prop_assert_eq!(encoded, bytes);
             }
         }
     }

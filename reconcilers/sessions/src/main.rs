@@ -1,12 +1,12 @@
-//! Replays editing sessions in the form of <https://github.com/josephg/editing-traces>, checks that they end
-//! with their known text, and prints what that takes.
+//! Benchmarks CRDTs on editing traces from <https://github.com/josephg/editing-traces>, and
+//! verifies the final text.
 //!
 //! ```sh
 //! cargo run --profile quick --package kinfold-sessions -- seph-blog1.json.gz friendsforever.json.gz
 //! ```
 //!
-//! A module keeps nothing between two calls, so kinfold reads and writes the whole state for each edit. The
-//! libraries replay in memory; "one edit" is what they would need in a module's place.
+//! Modules are stateless, so kinfold decodes and encodes the full state for each edit. The other
+//! libraries replay in memory; the "one edit" column shows what they would cost as a module.
 
 mod crdts;
 #[cfg(test)]
@@ -24,25 +24,26 @@ use self::crdts::{Crdt, DiamondTypes, Kinfold, Yrs};
 #[global_allocator]
 static MEMORY: peak_alloc::PeakAlloc = peak_alloc::PeakAlloc;
 
-/// How often a short job is timed; the quickest counts.
+/// The number of runs per microbenchmark. The fastest run is reported.
 const REPEATS: usize = 10;
 
 #[derive(Deserialize)]
 struct Session {
     txns: Vec<Edit>,
     #[serde(rename = "endContent")]
-    end: String,
+    final_text: String,
 }
 
 #[derive(Deserialize)]
 struct Edit {
-    /// Each has a position, a count of deleted letters, an inserted text, and perhaps a time.
+    /// Each patch is a position, a number of deleted characters, the inserted text and an optional
+    /// timestamp.
     patches: Vec<Vec<serde_json::Value>>,
     #[serde(default)]
     agent: usize,
-    /// Missing where one person writes.
+    /// The indexes of the parent edits. Absent in single-author traces.
     parents: Option<Vec<usize>>,
-    /// For each person: how many of their edits this one had seen.
+    /// The version vector of this edit: the number of edits seen per author.
     #[serde(skip)]
     seen: Vec<usize>,
 }
@@ -50,7 +51,7 @@ struct Edit {
 impl Edit {
     fn patches(&self) -> impl Iterator<Item = (usize, usize, &str)> {
         self.patches.iter().map(|patch| {
-            let number = |place: usize| patch[place].as_u64().unwrap_or(0) as usize;
+            let number = |index: usize| patch[index].as_u64().unwrap_or(0) as usize;
             (number(0), number(1), patch[2].as_str().unwrap_or(""))
         })
     }
@@ -60,85 +61,69 @@ fn read(path: &str) -> anyhow::Result<Session> {
     let file = BufReader::new(GzDecoder::new(File::open(path)?));
     let mut session: Session = serde_json::from_reader(file)?;
     let edits = &mut session.txns;
-    let people = edits.iter().map(|edit| edit.agent + 1).max().unwrap_or(0);
-    for place in 0..edits.len() {
-        let before = || place.checked_sub(1).into_iter().collect();
-        let mut seen = vec![0; people];
-        for parent in edits[place].parents.get_or_insert_with(before).clone() {
+    let author_count = edits.iter().map(|edit| edit.agent + 1).max().unwrap_or(0);
+    for index in 0..edits.len() {
+        let before = || index.checked_sub(1).into_iter().collect();
+        let mut seen = vec![0; author_count];
+        for parent in edits[index].parents.get_or_insert_with(before).clone() {
             let parent = &edits[parent];
-            for (person, count) in seen.iter_mut().enumerate() {
-                *count = (parent.seen[person] + usize::from(person == parent.agent)).max(*count);
+            for (author, count) in seen.iter_mut().enumerate() {
+                *count = (parent.seen[author] + usize::from(author == parent.agent)).max(*count);
             }
         }
-        edits[place].seen = seen;
+        edits[index].seen = seen;
     }
     Ok(session)
 }
 
-/// What a job gives, its milliseconds, and the most bytes of memory that it held.
-#[expect(clippy::disallowed_methods, reason = "this is no guest")]
-fn measured<T>(job: impl FnOnce() -> T) -> (T, f64, usize) {
+/// Runs `job` and returns its result, duration in milliseconds and peak memory in bytes.
+#[expect(clippy::disallowed_methods, reason = "the benchmark runs natively")]
+fn measure<T>(job: impl FnOnce() -> T) -> (T, f64, usize) {
     MEMORY.reset_peak_usage();
-    let (before, begun) = (MEMORY.current_usage(), std::time::Instant::now());
+    let (before, start) = (MEMORY.current_usage(), std::time::Instant::now());
     let result = job();
-    let ms = begun.elapsed().as_secs_f64() * 1e3;
+    let ms = start.elapsed().as_secs_f64() * 1e3;
     (result, ms, MEMORY.peak_usage() - before)
 }
 
-fn quickest(job: impl Fn() -> Vec<u8>) -> (f64, usize) {
-    let runs = (0..REPEATS).map(|_| measured(&job));
-    runs.fold((f64::MAX, 0), |(least, _), (_, ms, bytes)| {
-        (least.min(ms), bytes)
-    })
+fn measure_fastest(job: impl Fn() -> Vec<u8>) -> (f64, usize) {
+    let runs = (0..REPEATS).map(|_| measure(&job));
+    runs.fold((f64::MAX, 0), |(fastest, _), (_, ms, bytes)| (fastest.min(ms), bytes))
 }
 
-fn row<C: Crdt>(session: &Session) -> anyhow::Result<()> {
-    let (state, replay_ms, _) = measured(|| C::replay(&session.txns));
-    ensure!(
-        C::text(&state) == session.end,
-        "{} ends with another text",
-        C::NAME
-    );
-    let (edit_ms, _) = quickest(|| C::typed(&state, 7, 100));
-    let (one, other) = (C::typed(&state, 7, 100), C::typed(&state, 8, 200));
-    let (fold_ms, fold_bytes) = quickest(|| C::fold(&one, &other));
-    ensure!(C::text(&C::fold(&one, &other)).len() == session.end.len() + 2);
+fn print_benchmark_row<C: Crdt>(session: &Session) -> anyhow::Result<()> {
+    let (state, replay_ms, _) = measure(|| C::replay(&session.txns));
+    ensure!(C::text(&state) == session.final_text, "{} produced the wrong final text", C::NAME);
+    let (edit_ms, _) = measure_fastest(|| C::insert_char(&state, 7, 100));
+    let (one, other) = (C::insert_char(&state, 7, 100), C::insert_char(&state, 8, 200));
+    let (fold_ms, fold_bytes) = measure_fastest(|| C::fold(&one, &other));
+    ensure!(C::text(&C::fold(&one, &other)).len() == session.final_text.len() + 2);
     println!(
         "| {} | {:.2} s | {} kB | {:.2} | {edit_ms:.1} ms | {fold_ms:.1} ms | {} kB | {} |",
         C::NAME,
         replay_ms / 1e3,
         state.len() / 1_000,
-        state.len() as f64 / session.end.len() as f64,
+        state.len() as f64 / session.final_text.len() as f64,
         fold_bytes / 1_000,
-        if C::fold(&one, &other) == C::fold(&other, &one) {
-            "yes"
-        } else {
-            "no"
-        },
+        if C::fold(&one, &other) == C::fold(&other, &one) { "yes" } else { "no" },
     );
     Ok(())
 }
 
 fn main() -> anyhow::Result<()> {
     let paths: Vec<String> = std::env::args().skip(1).collect();
-    ensure!(
-        !paths.is_empty(),
-        "name the sessions: gzipped JSON, as in josephg/editing-traces"
-    );
+    ensure!(!paths.is_empty(), "expected gzipped JSON traces from josephg/editing-traces");
     for path in paths {
-        let session = read(&path).with_context(|| format!("{path} is no session"))?;
+        let session = read(&path).with_context(|| format!("failed to read the trace {path}"))?;
+        println!("\n{path}: {} edits, {} bytes\n", session.txns.len(), session.final_text.len());
         println!(
-            "\n{path}: {} edits, {} bytes\n",
-            session.txns.len(),
-            session.end.len()
-        );
-        println!(
-            "| | replay | state | times the text | one edit | a fold | its memory | same bytes both ways |"
+            "| | replay | state | times the text | one edit | a fold | its memory | same bytes \
+             both ways |"
         );
         println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: | --- |");
-        row::<Kinfold>(&session)?;
-        row::<Yrs>(&session)?;
-        row::<DiamondTypes>(&session)?;
+        print_benchmark_row::<Kinfold>(&session)?;
+        print_benchmark_row::<Yrs>(&session)?;
+        print_benchmark_row::<DiamondTypes>(&session)?;
     }
     Ok(())
 }

@@ -1,14 +1,13 @@
-//! A union of words, each written as a record of fixed width.
+//! Stores a set of words as fixed-width records.
 //!
-//! It looks right because records of one width are quick to search. But the width
-//! is that of the longest word anybody could think of, and three words are more
-//! than a table takes.
+//! Fixed-width records are fast to search, but the width is so generous that three words exceed the
+//! table's value size limit.
 
 #[forbid(unsafe_code)]
 pub mod merge {
     use std::collections::BTreeSet;
 
-    use kinfold_mistakes::{Outcome, Sibling, drawn, values};
+    use kinfold_mistakes::{Outcome, Sibling, pick_samples, values};
 
     const WIDTH: usize = 400_000;
 
@@ -26,8 +25,8 @@ pub mod merge {
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &["apple", "pear fig", "nut", "fig"])
+        pick_samples(seed, count, &["apple", "pear fig", "nut", "fig"])
     }
 }
 
-kinfold_mistakes::mistake!("Unites words as fixed-width records");
+kinfold_mistakes::mistake!("Merges words as fixed-width records");

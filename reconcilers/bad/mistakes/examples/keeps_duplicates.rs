@@ -1,11 +1,11 @@
-//! Lists of tags are joined and sorted.
+//! Concatenates and sorts lists of tags.
 //!
-//! It looks right because the order no longer matters. But a tag that both
-//! siblings have is there twice, and once more with every fold.
+//! Sorting makes the merge commutative, but a tag in both siblings is duplicated, and every further
+//! merge adds another copy.
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let mut tags: Vec<String> = Vec::new();
@@ -13,12 +13,12 @@ pub mod merge {
             tags.extend(parse::<Vec<String>>(value, "a list of tags")?);
         }
         tags.sort();
-        Ok(written(&tags))
+        Ok(merged_json(&tags))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
         let tags = ["[]", r#"["new"]"#, r#"["new","sale"]"#, r#"["old"]"#];
-        drawn(seed, count, &tags)
+        pick_samples(seed, count, &tags)
     }
 }
 

@@ -1,12 +1,11 @@
-//! The newest version wins, and nobody thought of two of one microsecond.
+//! Applies last-write-wins without a tie-break.
 //!
-//! It looks right because clocks count microseconds. But clocks are read in
-//! bursts, set back and shared by threads: ties come, and then the place in the
-//! list decides.
+//! Microsecond timestamps seem unique, but bursts of writes, clock adjustments and concurrent
+//! threads cause ties. The order of the siblings then picks the winner.
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn};
+    use kinfold_mistakes::{Outcome, Sibling, pick_samples};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let newest = siblings.iter().max_by_key(|sibling| sibling.written_at);
@@ -17,7 +16,7 @@ pub mod merge {
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &["red", "green", "blue"])
+        pick_samples(seed, count, &["red", "green", "blue"])
     }
 }
 

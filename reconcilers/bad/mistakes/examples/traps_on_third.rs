@@ -1,14 +1,13 @@
-//! Merges a version with another one, and never with two.
+//! Handles at most two siblings.
 //!
-//! It looks right because two replicas make two siblings, and every test has two.
-//! But five replicas make five, and one replica makes as many as there are blind
-//! writes.
+//! A typical test has two conflicting replicas. But five replicas can produce five siblings, and a
+//! single replica produces one per blind write.
 
 #[forbid(unsafe_code)]
 pub mod merge {
     use std::collections::BTreeSet;
 
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let mut sets: Vec<BTreeSet<String>> = Vec::new();
@@ -17,19 +16,15 @@ pub mod merge {
         }
         Ok(match &sets[..] {
             [] => Outcome::Deleted,
-            [only] => written(only),
-            [left, right] => written(&left.union(right).collect::<BTreeSet<_>>()),
+            [only] => merged_json(only),
+            [left, right] => merged_json(&left.union(right).collect::<BTreeSet<_>>()),
             _ => unreachable!("two sides of a conflict"),
         })
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(
-            seed,
-            count,
-            &[r#"["ann"]"#, r#"["bob"]"#, r#"["ann","cem"]"#, "[]"],
-        )
+        pick_samples(seed, count, &[r#"["ann"]"#, r#"["bob"]"#, r#"["ann","cem"]"#, "[]"])
     }
 }
 
-kinfold_mistakes::mistake!("Unites two sets");
+kinfold_mistakes::mistake!("Merges two sets");

@@ -1,6 +1,5 @@
-//! The mistakes as plain Rust, those that end by themselves: the law check must
-//! find each on every seed. The server's tests ask the same of the modules in
-//! the sandbox, where those without an end, or with a giant output, meet one.
+//! Checks natively that the law check finds each mistake on every seed. Mistakes that need a
+//! resource limit to stop them are covered only by the server's sandbox tests.
 
 use std::collections::BTreeSet;
 
@@ -32,72 +31,53 @@ mod truncation;
 #[path = "../examples/unreadable_output.rs"]
 mod unreadable_output;
 
-/// The search of one seed, for so many cases.
-type Search = fn(u64, u64) -> Report;
+/// Runs the law check with a seed and a number of cases.
+type LawCheck = fn(u64, u64) -> Report;
 
 macro_rules! native {
     ($name:ident) => {
-        (
-            stringify!($name),
-            testing::report::<$name::Mistake> as Search,
-        )
+        (stringify!($name), testing::report::<$name::Mistake> as LawCheck)
     };
 }
 
 #[test]
-fn every_mistake_that_ends_is_found_on_every_seed() {
+fn detects_every_terminating_mistake_on_every_seed() {
     use Law::*;
-    // A hash map of the host has dice of its own, so it is not even
-    // deterministic here.
+    // A native `HashMap` is randomly seeded, so `hash_order` can also violate determinism here.
     let mistakes: [(_, &[Law], &str); 12] = [
-        (
-            native!(concatenation),
-            &[Idempotent, OrderFree],
-            "one after the other",
-        ),
+        (native!(concatenation), &[Idempotent, OrderFree], "concatenation"),
         (native!(sum), &[Idempotent, Regroupable], "counted twice"),
         (native!(mean), &[Idempotent, Regroupable], "a mean"),
         (native!(first_wins), &[OrderFree], "comes first"),
         (native!(no_tie_break), &[OrderFree], "tie-break"),
         (native!(keeps_duplicates), &[Idempotent], "duplicates"),
-        (
-            native!(float_total),
-            &[OrderFree, Regroupable, Idempotent],
-            "floats",
-        ),
-        (
-            native!(hash_order),
-            &[Deterministic, OrderFree, Idempotent, Regroupable, Closed],
-            "",
-        ),
+        (native!(float_total), &[OrderFree, Regroupable, Idempotent], "floats"),
+        (native!(hash_order), &[Deterministic, OrderFree, Idempotent, Regroupable, Closed], ""),
         (native!(truncation), &[Idempotent, Regroupable], ""),
-        (
-            native!(ignores_deletes),
-            &[Regroupable, Idempotent],
-            "deletions",
-        ),
-        (native!(unreadable_output), &[Closed], "write what you read"),
+        (native!(ignores_deletes), &[Regroupable, Idempotent], "deletions"),
+        (native!(unreadable_output), &[Closed], "use the same format"),
         (native!(traps_on_third), &[Closed], "a panic"),
     ];
-    let mut wrong = BTreeSet::new();
-    for ((name, search), laws, says) in mistakes {
+    let mut failures = BTreeSet::new();
+    for ((name, law_check), laws, expected_hint) in mistakes {
         for seed in [1, 2, 42] {
-            let report = search(seed, 400);
-            let Verdict::Violated(found) = report.verdict else {
-                wrong.insert(format!("{name}, seed {seed}: {:?}", report.verdict));
+            let report = law_check(seed, 400);
+            let Verdict::Violated(counterexample) = report.verdict else {
+                failures.insert(format!("{name}, seed {seed}: {:?}", report.verdict));
                 continue;
             };
-            let text = found.to_string();
-            let sizes = found.siblings.iter().filter_map(|one| one.value.as_ref());
-            let is_small = found.siblings.len() <= 3 && sizes.map(Vec::len).max() <= Some(48);
-            if !laws.contains(&found.law) || !text.contains(says) || !is_small {
-                wrong.insert(format!("{name}, seed {seed}: {text}"));
+            let text = counterexample.to_string();
+            let sizes = counterexample.siblings.iter().filter_map(|sibling| sibling.value.as_ref());
+            let is_small =
+                counterexample.siblings.len() <= 3 && sizes.map(Vec::len).max() <= Some(48);
+            if !laws.contains(&counterexample.law) || !text.contains(expected_hint) || !is_small {
+                failures.insert(format!("{name}, seed {seed}: {text}"));
             }
             if seed == 1 {
-                println!("{name}, case {}: {text}\n", found.case);
+                println!("{name}, case {}: {text}\n", counterexample.case);
             }
         }
     }
-    let wrong: Vec<String> = wrong.into_iter().collect();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));
+    let failures: Vec<String> = failures.into_iter().collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }

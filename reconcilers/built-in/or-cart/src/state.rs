@@ -1,58 +1,46 @@
-//! The state of a cart: what is in it, and what has been seen.
+//! The state of an `or-cart`: its contents and causal context.
 //!
-//! Promises: one state has one encoding, and [`State::decode`] takes any bytes
-//! at all, to refuse them with a text unless they are exactly what
-//! [`State::encode`] makes of some state. [`State::join`] is commutative,
-//! associative and idempotent on all of these, and its result is one of them.
+//! Invariants: each state has exactly one encoding, and [`State::decode`] returns an error for any
+//! input that [`State::encode`] cannot produce. [`State::join`] is commutative, associative,
+//! idempotent and closed over valid states.
 //!
-//! # The set without tombstones
+//! # No tombstones
 //!
-//! This is the optimised OR-set (Bieniusa et al., 2012). Every addition is named
-//! by the dot of its operation. The state holds the additions that live, and the
-//! causal context: which dots it has seen. An addition that is seen and not held
-//! was removed, so nothing else need say so. Of two states, the join keeps what
-//! both hold, and what one holds and the other has not seen.
+//! This is the optimized OR-set (Bieniusa et al., 2012). Each addition is identified by its
+//! operation's dot. The state holds the live additions and the causal context. An addition that is
+//! covered by the context but absent was removed, so no tombstone is needed. A join keeps the
+//! additions present in both states, and those present in one and unseen by the other.
 //!
 //! # Why the context is a version vector
 //!
-//! In general a context is a set of dots, with gaps. Here it is one number for
-//! each actor: its newest dot. This is enough because an actor's states grow one
-//! out of the other:
+//! In general, a causal context is a set of dots with gaps. Here one counter per actor suffices,
+//! because an actor's states form a chain:
 //!
-//! - an actor is one node's, for one item, in one epoch, and its counters only
-//!   rise;
-//! - that node applies an operation to its own copy of the item, and stores the
-//!   result only if the copy is still the one that it read. So the state made
-//!   under dot (a, 7) contains everything of the state made under (a, 5): what
-//!   it lacks of that, somebody removed who had seen it;
-//! - a node that has lost its copy, or may have, mints under a fresh epoch, which
-//!   is another actor.
+//! - an actor belongs to one node, item and epoch, and its counter only increases;
+//! - the node applies an operation to its local replica and stores the result only if the replica
+//!   has not changed. The state at dot (a, 7) therefore includes the state at (a, 5), except for
+//!   observed removals;
+//! - a node that may have lost its replica starts a new epoch, which is a new actor.
 //!
-//! So "I have seen (a, 7)" implies "I have seen all there is of a up to 7", the
-//! sets are always prefixes, and gaps stand for nothing: counters that the store
-//! spent elsewhere (on a fold, on a plain put) name no addition. A deletion of
-//! the whole item leaves no state, and the actor's next operation starts from an
-//! empty one, under a higher counter. What that does not hold is just what the
-//! deletion saw at this node, so the implication survives.
+//! Seeing (a, 7) thus implies seeing all earlier dots of a. Counters that the store used for merges
+//! or plain puts identify no addition, so gaps are harmless. After the cart is deleted, the actor's
+//! next operation starts from an empty state with a higher counter. That state omits exactly the
+//! additions that the delete observed on this node, so the implication still holds.
 //!
-//! # Why an actor's additions to an item are a short list
+//! # Compaction of additions
 //!
-//! A removal elsewhere may have seen some of an actor's additions and not the
-//! later ones, and must remove just these, so they are kept apart: the newest
-//! [`MAX_ADDITIONS`] of each actor to each item. Older ones are summed under the
-//! newer dot of the two. That errs on one side only: a removal that saw the older
-//! and not the newer of two that were summed no longer removes the older. It
-//! takes a removal made more than `MAX_ADDITIONS - 1` additions of one actor ago
-//! that arrives only now; it never removes what it did not see. In exchange a
-//! state is bounded by items × actors, however many operations made it.
+//! A removal may observe only some of an actor's additions, so the newest [`MAX_ADDITIONS`] per
+//! actor and item are stored separately. Beyond that, the oldest two are summed under the newer
+//! dot. A removal that observed only the older of them then fails to remove it. This requires the
+//! removal to be delayed by more than `MAX_ADDITIONS - 1` additions of one actor, and it never
+//! removes an unobserved addition. In exchange, the state is bounded by items × actors.
 //!
-//! # Additions that are sent again
+//! # Retried additions
 //!
-//! Two nodes may have carried out one addition that had not heard of each other. Both know its
-//! name ([`kinfold_reconciler::names`]), the dot that it lives under and how much it added, so
-//! the view counts it once, and all but the lowest actor take theirs out of their own steps before
-//! they forget it. Where somebody removed one of the two, the other one goes, too, unless
-//! it was summed with others: then it stays, as above.
+//! Two nodes may apply the same addition concurrently. Both record its operation id, dot and amount
+//! ([`kinfold_reconciler::names`]), so the view counts it once. Every actor but the lowest reverts
+//! its duplicate before it evicts the record. Removing one duplicate also removes the other, unless
+//! that one has been compacted.
 //!
 //! # Layout
 //!
@@ -62,12 +50,13 @@
 //! │ 01      │ varint │ varint │ bytes │ varint   │ varint │ varint │ name  │         │
 //! └─────────┴────────┴───────────────────────────┴────────┴─────────────────────────┘
 //! entries: │ count │, then for each actor that has one, ascending:
-//!          │ place of the actor │ 2 × additions + (1 if there is a setting) │
-//!          │ setting: dot, quantity │ additions: dot (less the one before), quantity │
+//!          │ actor index │ 2 × additions + (1 if there is a set) │
+//!          │ set: dot, quantity │ additions: dot (delta), quantity │
 //! ```
 //!
-//! An actor's names stand behind it, as if they were one more actor. All numbers are varints, all lists strictly ascending, no quantity is zero,
-//! no entry and no item empty, and no dot above its actor's newest.
+//! An actor's deduplication records follow it as a pseudo-actor. Numbers are varints, lists are
+//! strictly ascending, quantities are nonzero, entries and items are non-empty, and the causal
+//! context covers every dot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -76,91 +65,91 @@ use kinfold_reconciler::Event;
 use kinfold_reconciler::names::Names;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 
-/// The additions of one actor to one item that are kept apart. Eight is more
-/// than one node takes for one item of a cart while another is cut off from it,
-/// but for machines gone wild; each costs three bytes or so.
+/// The number of additions per actor and item that are stored separately, at about three bytes
+/// each. Only a runaway client is likely to add one item more than eight times during a partition.
 pub const MAX_ADDITIONS: usize = 8;
 
 const VERSION: u8 = 1;
 
-/// A cart. Names and actors are borrowed from the bytes that were decoded.
+/// A decoded cart. Item names and actors borrow from the encoded state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State<'a> {
     /// The causal context: the newest counter seen of each actor.
     seen: BTreeMap<&'a [u8], u64>,
-    /// What lives, by item and actor. No item is without an entry.
+    /// The live quantities by item and actor. Every item has at least one entry.
     items: BTreeMap<&'a str, Entries<'a>>,
-    names: Names<'a>,
+    dedup_log: Names<'a>,
 }
 
 type Entries<'a> = BTreeMap<&'a [u8], Entry>;
 
-/// What one actor did to one item and nobody removed. Never empty.
+/// One actor's live contributions to one item. Never empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Entry {
-    /// A quantity that was set; older than all the additions, because setting
-    /// replaces what it saw, and an actor sees all its own.
-    set: Option<Step>,
+    /// The quantity of a `set` operation. It precedes all of `added`, because `set` replaces the
+    /// actor's earlier additions.
+    set: Option<Contribution>,
     /// Quantities that were added since, oldest first.
-    added: Vec<Step>,
+    added: Vec<Contribution>,
 }
 
-/// A quantity under the counter of the operation that brought it.
+/// A quantity and the dot counter of the operation that wrote it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Step {
+struct Contribution {
     counter: u64,
     quantity: u64,
 }
 
 impl<'a> State<'a> {
-    /// Takes note of an operation's dot. An error if it is not a fresh one: the
-    /// rest of the cluster would take what happens under it for removed.
-    pub fn see(&mut self, actor: &'a [u8], counter: u64) -> Result<(), String> {
+    /// Adds an operation's dot to the causal context. Fails if the dot is already covered, because
+    /// other replicas would treat its writes as removed.
+    pub fn record_dot(&mut self, actor: &'a [u8], counter: u64) -> Result<(), String> {
         let newest = self.seen.entry(actor).or_default();
         if counter <= *newest {
             return Err(format!(
-                "an operation needs a fresh dot: {counter} is not above {newest}, \
-                 which its actor has used"
+                "an operation needs a fresh dot: counter {counter} is not above its actor's \
+                 latest, {newest}"
             ));
         }
         *newest = counter;
         Ok(())
     }
 
-    /// As [`State::see`], of an operation that may have a name and adds `amount`. False if the
-    /// state knows it already: then nothing is to be done.
-    pub fn see_once(
+    /// Records the dot and, if given, the id of an operation that adds `amount`. Returns false if
+    /// the operation is a duplicate and must be skipped.
+    pub fn record_operation(
         &mut self,
         event: &'a Event,
-        name: Option<u64>,
+        operation_id: Option<u64>,
         amount: u64,
     ) -> Result<bool, String> {
-        if name.is_some_and(|name| self.names.contains(name)) {
+        if operation_id.is_some_and(|operation_id| self.dedup_log.contains(operation_id)) {
             return Ok(false);
         }
         let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
-        self.see(actor, counter)?;
-        let twins = self.names.twins();
-        // Not before: whoever has removed the one has to be known to have removed the other.
-        for named in self.names.yielded(actor, &twins, Some(event.written_at)) {
-            self.take_back(actor, named.counter, named.amount.unsigned_abs());
+        self.record_dot(actor, counter)?;
+        let duplicates = self.dedup_log.twins();
+        // Revert a duplicate only when its record is evicted. Until then, the record is needed so
+        // that removing one duplicate also removes the other.
+        for record in self.dedup_log.yielded(actor, &duplicates, Some(event.written_at)) {
+            self.revert_addition(actor, record.counter, record.amount.unsigned_abs());
         }
-        if let Some(name) = name {
-            let operation = (name, counter, amount.cast_signed());
-            self.names.note(actor, operation, event.written_at, &twins);
+        if let Some(operation_id) = operation_id {
+            let operation = (operation_id, counter, amount.cast_signed());
+            self.dedup_log.note(actor, operation, event.written_at, &duplicates);
         }
         Ok(true)
     }
 
-    /// Takes an amount out of what an actor added under this dot.
-    fn take_back(&mut self, actor: &[u8], counter: u64, amount: u64) {
+    /// Subtracts `amount` from the addition with the given dot.
+    fn revert_addition(&mut self, actor: &[u8], counter: u64, amount: u64) {
         self.items.retain(|_, entries| {
             if let Some(entry) = entries.get_mut(actor) {
-                entry.added.retain_mut(|step| {
-                    if step.counter == counter {
-                        step.quantity = step.quantity.saturating_sub(amount);
+                entry.added.retain_mut(|contribution| {
+                    if contribution.counter == counter {
+                        contribution.quantity = contribution.quantity.saturating_sub(amount);
                     }
-                    step.quantity > 0
+                    contribution.quantity > 0
                 });
                 if entry.is_empty() {
                     entries.remove(actor);
@@ -170,7 +159,7 @@ impl<'a> State<'a> {
         });
     }
 
-    /// Adds `quantity` (not zero) of `item` under a dot that [`State::see`] took.
+    /// Adds a nonzero `quantity` of `item`. The dot must already be in the causal context.
     pub fn add(
         &mut self,
         item: &'a str,
@@ -178,129 +167,116 @@ impl<'a> State<'a> {
         actor: &'a [u8],
         counter: u64,
     ) -> Result<(), String> {
-        let added = &mut self
-            .items
-            .entry(item)
-            .or_default()
-            .entry(actor)
-            .or_default()
-            .added;
-        added.push(Step { counter, quantity });
+        let added = &mut self.items.entry(item).or_default().entry(actor).or_default().added;
+        added.push(Contribution { counter, quantity });
         if added.len() > MAX_ADDITIONS {
             let oldest = added.remove(0);
             added[0].quantity = added[0]
                 .quantity
                 .checked_add(oldest.quantity)
-                .ok_or_else(|| format!("there is too much of {item} to add any more"))?;
-            self.names.moved(actor, oldest.counter, added[0].counter);
+                .ok_or_else(|| format!("the quantity of {item} would overflow"))?;
+            self.dedup_log.moved(actor, oldest.counter, added[0].counter);
         }
         Ok(())
     }
 
-    /// Replaces all that is seen of `item` by `quantity` (not zero).
+    /// Replaces all observed contributions to `item` with a nonzero `quantity`.
     pub fn set(&mut self, item: &'a str, quantity: u64, actor: &'a [u8], counter: u64) {
-        let entry = Entry {
-            set: Some(Step { counter, quantity }),
-            added: Vec::new(),
-        };
+        let entry = Entry { set: Some(Contribution { counter, quantity }), added: Vec::new() };
         let entries = self.items.entry(item).or_default();
         entries.clear();
         entries.insert(actor, entry);
     }
 
-    /// Removes all that is seen of `item`.
+    /// Removes all observed contributions to `item`.
     pub fn remove(&mut self, item: &str) {
         self.items.remove(item);
     }
 
-    /// Item → quantity: of several settings, which nobody saw together, the
-    /// largest; and all the additions on top, each once.
+    /// Returns each item's quantity: the largest concurrent `set` plus all deduplicated additions.
     pub fn quantities(&self) -> BTreeMap<&'a str, u128> {
-        let again = self.counted_again();
+        let duplicated = self.duplicated_amounts();
         let quantity = |entries: &Entries| {
             let set = entries
                 .values()
                 .filter_map(|entry| entry.set)
-                .map(|step| step.quantity);
+                .map(|contribution| contribution.quantity);
             let mut quantity = u128::from(set.max().unwrap_or(0));
             for (actor, entry) in entries {
-                for step in &entry.added {
-                    let again = again.get(&(*actor, step.counter)).copied().unwrap_or(0);
-                    quantity += u128::from(step.quantity.saturating_sub(again));
+                for contribution in &entry.added {
+                    let duplicated =
+                        duplicated.get(&(*actor, contribution.counter)).copied().unwrap_or(0);
+                    quantity += u128::from(contribution.quantity.saturating_sub(duplicated));
                 }
             }
             quantity
         };
         let mut quantities = BTreeMap::new();
-        quantities.extend(
-            self.items
-                .iter()
-                .map(|(&item, entries)| (item, quantity(entries))),
-        );
+        quantities.extend(self.items.iter().map(|(&item, entries)| (item, quantity(entries))));
         quantities
     }
 
-    /// How much under each dot others have counted, too.
-    fn counted_again(&self) -> BTreeMap<(&'a [u8], u64), u64> {
-        let mut again = BTreeMap::new();
-        let twins = self.names.twins();
-        if twins.is_empty() {
-            return again;
+    /// Returns, per dot, the amount that another actor has also counted.
+    fn duplicated_amounts(&self) -> BTreeMap<(&'a [u8], u64), u64> {
+        let mut duplicated = BTreeMap::new();
+        let duplicates = self.dedup_log.twins();
+        if duplicates.is_empty() {
+            return duplicated;
         }
-        let living = self.living();
-        for group in twins.values() {
-            let dots = group
-                .iter()
-                .map(|(actor, named)| ((*actor, named.counter), named.amount));
-            for (dot, amount) in dots.filter(|(dot, _)| living.contains(dot)).skip(1) {
-                *again.entry(dot).or_default() += amount.unsigned_abs();
+        let live_dots = self.live_dots();
+        for group in duplicates.values() {
+            let dots =
+                group.iter().map(|(actor, record)| ((*actor, record.counter), record.amount));
+            for (dot, amount) in dots.filter(|(dot, _)| live_dots.contains(dot)).skip(1) {
+                *duplicated.entry(dot).or_default() += amount.unsigned_abs();
             }
         }
-        again
+        duplicated
     }
 
-    /// The dots that something lives under.
-    fn living(&self) -> BTreeSet<(&'a [u8], u64)> {
+    /// Returns the dots of all live contributions.
+    fn live_dots(&self) -> BTreeSet<(&'a [u8], u64)> {
         let mut dots = BTreeSet::new();
         for (actor, entry) in self.items.values().flatten() {
-            let steps = entry.set.iter().chain(&entry.added);
-            dots.extend(steps.map(|step| (*actor, step.counter)));
+            let contributions = entry.set.iter().chain(&entry.added);
+            dots.extend(contributions.map(|contribution| (*actor, contribution.counter)));
         }
         dots
     }
 
-    /// Removes what an operation did at one node if what it did at another one was removed or
-    /// replaced. What was summed with others stays.
-    fn drop_twins(&mut self) {
-        let twins = self.names.twins();
-        if twins.is_empty() {
+    /// Removes the remaining duplicates of an operation if one of them was removed or replaced.
+    /// Compacted additions are kept.
+    fn drop_removed_duplicates(&mut self) {
+        let duplicates = self.dedup_log.twins();
+        if duplicates.is_empty() {
             return;
         }
-        let living = self.living();
-        let mut gone = BTreeMap::new();
-        for group in twins.values() {
-            let dots = || group.iter().map(|(actor, named)| (*actor, named.counter));
-            if dots().any(|dot| !living.contains(&dot)) {
-                let amounts = group.iter().map(|(_, named)| named.amount.unsigned_abs());
-                gone.extend(dots().zip(amounts));
+        let live_dots = self.live_dots();
+        let mut removed = BTreeMap::new();
+        for group in duplicates.values() {
+            let dots = || group.iter().map(|(actor, record)| (*actor, record.counter));
+            if dots().any(|dot| !live_dots.contains(&dot)) {
+                let amounts = group.iter().map(|(_, record)| record.amount.unsigned_abs());
+                removed.extend(dots().zip(amounts));
             }
         }
         self.items.retain(|_, entries| {
             entries.retain(|actor, entry| {
-                let goes = |step: &Step| gone.get(&(*actor, step.counter));
-                entry.set = entry.set.filter(|step| goes(step).is_none());
-                entry
-                    .added
-                    .retain(|step| goes(step) != Some(&step.quantity));
+                let removed_amount =
+                    |contribution: &Contribution| removed.get(&(*actor, contribution.counter));
+                entry.set = entry.set.filter(|contribution| removed_amount(contribution).is_none());
+                entry.added.retain(|contribution| {
+                    removed_amount(contribution) != Some(&contribution.quantity)
+                });
                 !entry.is_empty()
             });
             !entries.is_empty()
         });
     }
 
-    /// The least state that has seen what either has.
+    /// Returns the least upper bound of two states.
     pub fn join(mut self, mut other: State<'a>) -> State<'a> {
-        for item in either(&self.items, &other.items) {
+        for item in union_of_keys(&self.items, &other.items) {
             let ours = self.items.remove(item).unwrap_or_default();
             let theirs = other.items.remove(item).unwrap_or_default();
             let joined = self.join_entries(ours, &other, theirs);
@@ -308,17 +284,16 @@ impl<'a> State<'a> {
                 self.items.insert(item, joined);
             }
         }
-        let names = mem::take(&mut other.names);
+        let dedup_log = mem::take(&mut other.dedup_log);
         let newest =
             |seen: &BTreeMap<&[u8], u64>, actor: &[u8]| seen.get(actor).copied().unwrap_or(0);
-        self.names.join(names, |actor| {
-            (newest(&self.seen, actor), newest(&other.seen, actor))
-        });
+        self.dedup_log
+            .join(dedup_log, |actor| (newest(&self.seen, actor), newest(&other.seen, actor)));
         for (actor, counter) in other.seen {
             let newest = self.seen.entry(actor).or_default();
             *newest = counter.max(*newest);
         }
-        self.drop_twins();
+        self.drop_removed_duplicates();
         self
     }
 
@@ -329,9 +304,9 @@ impl<'a> State<'a> {
         mut theirs: Entries<'a>,
     ) -> Entries<'a> {
         let mut joined = BTreeMap::new();
-        for actor in either(&ours, &theirs) {
-            let our_side = (ours.remove(actor).unwrap_or_default(), self.seen(actor));
-            let their_side = (theirs.remove(actor).unwrap_or_default(), other.seen(actor));
+        for actor in union_of_keys(&ours, &theirs) {
+            let our_side = (ours.remove(actor).unwrap_or_default(), self.seen_counter(actor));
+            let their_side = (theirs.remove(actor).unwrap_or_default(), other.seen_counter(actor));
             let (ahead, behind) = if our_side.1 >= their_side.1 {
                 (our_side, their_side)
             } else {
@@ -345,19 +320,19 @@ impl<'a> State<'a> {
         joined
     }
 
-    fn seen(&self, actor: &[u8]) -> u64 {
+    fn seen_counter(&self, actor: &[u8]) -> u64 {
         self.seen.get(actor).copied().unwrap_or(0)
     }
 
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
-        let places = self.names.put_actors(&self.seen, &mut out);
+        let actor_indexes = self.dedup_log.put_actors(&self.seen, &mut out);
         varint::put(&mut out, self.items.len() as u64);
         for (item, entries) in &self.items {
             varint::put_bytes(&mut out, item.as_bytes());
             varint::put(&mut out, entries.len() as u64);
             for (actor, entry) in entries {
-                varint::put(&mut out, places[actor]);
+                varint::put(&mut out, actor_indexes[actor]);
                 entry.encode(&mut out);
             }
         }
@@ -365,7 +340,7 @@ impl<'a> State<'a> {
     }
 
     pub fn decode(bytes: &'a [u8]) -> Result<State<'a>, String> {
-        read(bytes).map_err(|fault| format!("this is not the state of an or-cart: {fault}"))
+        decode_state(bytes).map_err(|error| format!("invalid or-cart state: {error}"))
     }
 }
 
@@ -374,23 +349,23 @@ impl Entry {
         self.set.is_none() && self.added.is_empty()
     }
 
-    /// Joins with what a state that has seen no more of the actor holds, namely
-    /// up to `seen`, where `self` has seen up to `newest`. All that this other holds,
-    /// `self` has seen too, so the join keeps a part of `self`, and is as well formed.
+    /// Joins with an `older` entry of the same actor. Its state has seen counters up to `seen`, and
+    /// this one up to `newest >= seen`. The result is a subset of `self`, so it is well-formed.
     fn join_older(&self, older: &Entry, seen: u64, newest: u64) -> Entry {
-        let join = |ours: &[Step], theirs: &[Step]| -> Vec<Step> {
+        let join = |ours: &[Contribution], theirs: &[Contribution]| -> Vec<Contribution> {
             ours.iter()
-                .filter_map(|step| {
-                    let theirs = theirs.iter().find(|their| their.counter == step.counter);
+                .filter_map(|contribution| {
+                    let theirs = theirs.iter().find(|their| their.counter == contribution.counter);
                     match theirs {
-                        // Additions were summed under this dot here, or taken back, not there.
-                        Some(_) if newest > seen => Some(*step),
-                        // No store makes two quantities under one dot.
-                        Some(their) => Some(Step {
-                            quantity: step.quantity.max(their.quantity),
-                            ..*step
+                        // The newer side may have compacted or reverted additions under this dot.
+                        Some(_) if newest > seen => Some(*contribution),
+                        // Nodes never write two quantities with the same dot; the maximum keeps the
+                        // join commutative even then.
+                        Some(their) => Some(Contribution {
+                            quantity: contribution.quantity.max(their.quantity),
+                            ..*contribution
                         }),
-                        None => (step.counter > seen).then_some(*step),
+                        None => (contribution.counter > seen).then_some(*contribution),
                     }
                 })
                 .collect()
@@ -402,32 +377,29 @@ impl Entry {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        varint::put(
-            out,
-            (self.added.len() as u64) << 1 | u64::from(self.set.is_some()),
-        );
-        let mut before = 0;
-        for step in self.set.iter().chain(&self.added) {
-            varint::put(out, step.counter - before);
-            varint::put(out, step.quantity);
-            before = step.counter;
+        varint::put(out, (self.added.len() as u64) << 1 | u64::from(self.set.is_some()));
+        let mut previous = 0;
+        for contribution in self.set.iter().chain(&self.added) {
+            varint::put(out, contribution.counter - previous);
+            varint::put(out, contribution.quantity);
+            previous = contribution.counter;
         }
     }
 
     /// Reads an entry of an actor whose newest dot is `newest`.
     fn decode(reader: &mut Reader, newest: u64) -> Result<Entry, Fault> {
-        let shape = reader.number()?;
-        if shape == 0 {
+        let header = reader.number()?;
+        if header == 0 {
             return Err("an entry is empty");
         }
-        if shape >> 1 > MAX_ADDITIONS as u64 {
+        if header >> 1 > MAX_ADDITIONS as u64 {
             return Err("an entry has too many additions");
         }
-        let mut before = 0;
-        let mut step = |reader: &mut Reader| {
+        let mut previous = 0;
+        let mut contribution = |reader: &mut Reader| {
             let gap = reader.number()?;
-            let counter = u64::checked_add(before, gap).filter(|counter| *counter <= newest);
-            let counter = counter.ok_or("a dot is above its actor's newest")?;
+            let counter = u64::checked_add(previous, gap).filter(|counter| *counter <= newest);
+            let counter = counter.ok_or("a dot is outside the causal context")?;
             let quantity = reader.number()?;
             if gap == 0 {
                 return Err("dots are not in order");
@@ -435,65 +407,57 @@ impl Entry {
             if quantity == 0 {
                 return Err("a quantity is zero");
             }
-            before = counter;
-            Ok(Step { counter, quantity })
+            previous = counter;
+            Ok(Contribution { counter, quantity })
         };
-        let set = if shape & 1 == 1 {
-            Some(step(reader)?)
-        } else {
-            None
-        };
-        let added = (0..shape >> 1)
-            .map(|_| step(reader))
-            .collect::<Result<_, _>>()?;
+        let set = if header & 1 == 1 { Some(contribution(reader)?) } else { None };
+        let added = (0..header >> 1).map(|_| contribution(reader)).collect::<Result<_, _>>()?;
         Ok(Entry { set, added })
     }
 }
 
-/// The keys of both maps, each once.
-fn either<K: Ord + Copy, V>(one: &BTreeMap<K, V>, other: &BTreeMap<K, V>) -> BTreeSet<K> {
-    // Not `collect`, which sorts first: a sort is kilobytes of module.
+/// Returns the union of the keys of two maps.
+fn union_of_keys<K: Ord + Copy, V>(one: &BTreeMap<K, V>, other: &BTreeMap<K, V>) -> BTreeSet<K> {
+    // Avoid `collect`: it sorts first, which adds kilobytes of code to the module.
     let mut keys = BTreeSet::new();
     keys.extend(one.keys().chain(other.keys()));
     keys
 }
 
-/// Whether `next` comes after all the keys that are there.
-fn ascends<K: Ord, V>(map: &BTreeMap<K, V>, next: &K) -> bool {
+/// Returns whether `next` is greater than every key in `map`.
+fn sorts_last<K: Ord, V>(map: &BTreeMap<K, V>, next: &K) -> bool {
     map.last_key_value().is_none_or(|(last, _)| last < next)
 }
 
-fn read(bytes: &[u8]) -> Result<State<'_>, Fault> {
+fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
     let mut reader = Reader::new(bytes);
     if reader.byte()? != VERSION {
-        return Err("its first byte names no version that this module knows");
+        return Err("unknown format version");
     }
     let mut state = State::default();
-    let actors = state.names.read_actors(&mut reader)?;
-    // Not `collect`, which sorts first: a sort is kilobytes of module.
-    state
-        .seen
-        .extend(actors.iter().copied().filter(|(_, newest)| *newest > 0));
+    let actors = state.dedup_log.read_actors(&mut reader)?;
+    // Avoid `collect`: it sorts first, which adds kilobytes of code to the module.
+    state.seen.extend(actors.iter().copied().filter(|(_, newest)| *newest > 0));
     for _ in 0..reader.number()? {
         let item = str::from_utf8(reader.bytes()?).map_err(|_| "a name is not UTF-8")?;
         let mut entries = BTreeMap::new();
         for _ in 0..reader.number()? {
-            let place = reader.number()?;
-            let (actor, newest) = *usize::try_from(place)
+            let index = reader.number()?;
+            let (actor, newest) = *usize::try_from(index)
                 .ok()
-                .and_then(|place| actors.get(place))
-                .ok_or("an entry names no actor")?;
-            if !ascends(&entries, &actor) {
+                .and_then(|index| actors.get(index))
+                .ok_or("an entry has an invalid actor index")?;
+            if !sorts_last(&entries, &actor) {
                 return Err("entries are not in order");
             }
             entries.insert(actor, Entry::decode(&mut reader, newest)?);
         }
-        if entries.is_empty() || !ascends(&state.items, &item) {
+        if entries.is_empty() || !sorts_last(&state.items, &item) {
             return Err("items are not in order");
         }
         state.items.insert(item, entries);
     }
     reader.end()?;
-    state.drop_twins();
+    state.drop_removed_duplicates();
     Ok(state)
 }

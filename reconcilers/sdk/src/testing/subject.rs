@@ -1,7 +1,4 @@
-//! A merge in plain Rust as what the law check asks.
-//!
-//! Promises: it converts and does not decide; a panic of the merge is an answer
-//! like any other.
+//! Adapts native Rust merges to the law check's `Subject` trait, converting panics to failures.
 
 use std::cell::Cell;
 use std::marker::PhantomData;
@@ -13,35 +10,32 @@ use kinfold_laws::{self as laws, Failure, Kind, Subject};
 use crate::{DataType, Dot, Event, Item, Outcome, Reconciler, Sibling};
 
 thread_local! {
-    /// Whether this thread calls a merge, whose panics are findings.
-    static CALLS: Cell<bool> = const { Cell::new(false) };
+    /// True while this thread runs the code under test.
+    static IN_SUBJECT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Calls a merge; its panic becomes a finding, with its message.
-fn guarded<T>(call: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
+/// Runs the code under test and converts a panic to `Failure::Trapped`.
+fn catch_panic<T>(call: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
     static HOOK: Once = Once::new();
-    // A search panics a hundred times where one is of interest: the one that is
-    // left when the case is shrunk. Other threads' panics are told as ever.
+    // Suppress panic output from the code under test: shrinking panics many times, and only the
+    // final case matters. Other panics are printed as usual.
     HOOK.call_once(|| {
-        let usual = panic::take_hook();
-        panic::set_hook(Box::new(move |about| {
-            if !CALLS.get() {
-                usual(about);
+        let default_hook = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            if !IN_SUBJECT.get() {
+                default_hook(info);
             }
         }));
     });
-    CALLS.set(true);
+    IN_SUBJECT.set(true);
     let result = panic::catch_unwind(AssertUnwindSafe(call));
-    CALLS.set(false);
+    IN_SUBJECT.set(false);
     match result {
         Ok(result) => result.map_err(Failure::Refused),
         Err(message) => {
             let text = message.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| message.downcast_ref::<&str>().copied());
-            Err(Failure::Trapped(format!(
-                "panicked: {}",
-                text.unwrap_or("without a message")
-            )))
+            Err(Failure::Trapped(format!("panicked: {}", text.unwrap_or("without a message"))))
         }
     }
 }
@@ -51,10 +45,7 @@ pub fn to_laws(sibling: &Sibling) -> laws::Sibling {
         value: sibling.value.clone(),
         content_type: sibling.content_type.clone(),
         written_at_us: sibling.written_at,
-        dot: laws::Dot {
-            actor: sibling.dot.actor.clone(),
-            counter: sibling.dot.counter,
-        },
+        dot: laws::Dot { actor: sibling.dot.actor.clone(), counter: sibling.dot.counter },
     }
 }
 
@@ -68,10 +59,7 @@ pub fn from_laws(sibling: &laws::Sibling) -> Sibling {
 }
 
 fn from_laws_dot(dot: &laws::Dot) -> Dot {
-    Dot {
-        actor: dot.actor.clone(),
-        counter: dot.counter,
-    }
+    Dot { actor: dot.actor.clone(), counter: dot.counter }
 }
 
 fn from_laws_item(item: &laws::Item) -> Item {
@@ -82,35 +70,35 @@ fn from_laws_item(item: &laws::Item) -> Item {
     }
 }
 
-/// Any fold.
+/// The signature of a merge function.
 pub type Fold = fn(&Item, &[Sibling]) -> Result<Outcome, String>;
 
-fn folded(fold: Fold, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
-    let siblings: Vec<Sibling> = siblings.iter().map(|one| from_laws(one)).collect();
+fn call_fold(fold: Fold, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
+    let siblings: Vec<Sibling> = siblings.iter().map(|sibling| from_laws(sibling)).collect();
     let item = from_laws_item(item);
-    guarded(|| fold(&item, &siblings)).map(|outcome| match outcome {
+    catch_panic(|| fold(&item, &siblings)).map(|outcome| match outcome {
         Outcome::Merged(value) => laws::Outcome::Merged(value),
         Outcome::Deleted => laws::Outcome::Deleted,
         Outcome::Unresolved => laws::Outcome::Unresolved,
     })
 }
 
-/// Any [`Meaning`](crate::Meaning).
+/// The signature of [`Meaning::equal`](crate::Meaning::equal).
 pub type Equal = fn(&[u8], &[u8]) -> bool;
 
-fn asked(equal: Option<Equal>, one: &[u8], other: &[u8]) -> bool {
-    equal.is_some_and(|equal| guarded(|| Ok(equal(one, other))) == Ok(true))
+fn call_equal(equal: Option<Equal>, one: &[u8], other: &[u8]) -> bool {
+    equal.is_some_and(|equal| catch_panic(|| Ok(equal(one, other))) == Ok(true))
 }
 
-/// None when there are none: the engine then makes up its own.
-fn own(samples: Vec<Vec<u8>>) -> Option<Vec<Vec<u8>>> {
+/// Returns `None` for an empty list, so that the law check falls back to generic samples.
+fn non_empty(samples: Vec<Vec<u8>>) -> Option<Vec<Vec<u8>>> {
     (!samples.is_empty()).then_some(samples)
 }
 
-/// A fold alone: siblings are given, so it has none of its own.
-pub struct Alone(pub Fold);
+/// A bare merge function without samples, for checking given siblings.
+pub struct FoldSubject(pub Fold);
 
-impl Subject for Alone {
+impl Subject for FoldSubject {
     fn kind(&self) -> Kind {
         Kind::Reconciler
     }
@@ -120,49 +108,49 @@ impl Subject for Alone {
     }
 
     fn fold(&self, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
-        folded(self.0, item, siblings)
+        call_fold(self.0, item, siblings)
     }
 }
 
-/// A reconciler.
-pub struct Merge<M>(pub Option<Equal>, pub PhantomData<M>);
+/// Adapts a `Reconciler` and its optional equality function to the law check.
+pub struct ReconcilerSubject<M>(pub Option<Equal>, pub PhantomData<M>);
 
-impl<M: Reconciler> Subject for Merge<M> {
+impl<M: Reconciler> Subject for ReconcilerSubject<M> {
     fn kind(&self) -> Kind {
         Kind::Reconciler
     }
 
     fn samples(&self, seed: u64, count: u32) -> Result<Option<Vec<Vec<u8>>>, Failure> {
-        guarded(|| Ok(own(M::samples(seed, count))))
+        catch_panic(|| Ok(non_empty(M::samples(seed, count))))
     }
 
     fn fold(&self, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
-        folded(M::fold, item, siblings)
+        call_fold(M::fold, item, siblings)
     }
 
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
-        Ok(asked(self.0, one, other))
+        Ok(call_equal(self.0, one, other))
     }
 }
 
-/// A data type: of the usual kind, or for strict tables.
-pub struct Type<D>(pub Kind, pub Option<Equal>, pub PhantomData<D>);
+/// Adapts an eventual or strict `DataType` to the law check.
+pub struct DataTypeSubject<D>(pub Kind, pub Option<Equal>, pub PhantomData<D>);
 
-impl<D: DataType> Subject for Type<D> {
+impl<D: DataType> Subject for DataTypeSubject<D> {
     fn kind(&self) -> Kind {
         self.0
     }
 
     fn samples(&self, seed: u64, count: u32) -> Result<Option<Vec<Vec<u8>>>, Failure> {
-        guarded(|| Ok(own(D::operations(seed, count))))
+        catch_panic(|| Ok(non_empty(D::operations(seed, count))))
     }
 
     fn fold(&self, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
-        folded(D::fold, item, siblings)
+        call_fold(D::fold, item, siblings)
     }
 
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
-        Ok(asked(self.1, one, other))
+        Ok(call_equal(self.1, one, other))
     }
 
     fn apply(
@@ -173,17 +161,12 @@ impl<D: DataType> Subject for Type<D> {
         event: &laws::Event,
     ) -> Result<Vec<u8>, Failure> {
         let item = from_laws_item(item);
-        let event = Event {
-            dot: from_laws_dot(&event.dot),
-            written_at: event.written_at_us,
-        };
-        guarded(|| D::apply(&item, state, operation, &event))
+        let event = Event { dot: from_laws_dot(&event.dot), written_at: event.written_at_us };
+        catch_panic(|| D::apply(&item, state, operation, &event))
     }
 
     fn render(&self, state: &[u8]) -> Result<laws::View, Failure> {
-        guarded(|| D::render(state)).map(|view| laws::View {
-            body: view.body,
-            content_type: view.content_type.to_owned(),
-        })
+        catch_panic(|| D::render(state))
+            .map(|view| laws::View { body: view.body, content_type: view.content_type.to_owned() })
     }
 }

@@ -1,22 +1,22 @@
-//! Numbers: from what JSON calls one to the one text of its value.
+//! Canonical formatting of JSON numbers.
 //!
-//! Promises: numbers of equal decimal value give equal text, and the text is
-//! what ECMAScript prints. A number that a double does not keep, or beyond
-//! ±(2^53 − 1), is refused with a text that says what to send in its place.
+//! Equal numbers get the same text, in ECMAScript's format. A number that loses precision as a
+//! double or lies outside ±(2^53 − 1) is rejected with an error that suggests an alternative.
 
 use crate::MAX_EXACT_JSON_INTEGER;
 
-/// Whole numbers of up to this many digits need no look at all.
-const PLAIN_DIGITS: usize = 15;
+/// Integers with at most this many digits are exact as doubles and need no range check.
+const MAX_EXACT_DIGITS: usize = 15;
 
-/// Appends the canonical text of `text`, which has the form of a JSON number.
+/// Appends the canonical form of `text`, which must be a syntactically valid JSON number.
 pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
     let magnitude = text.strip_prefix('-').unwrap_or(text);
-    let plain = magnitude.len() <= PLAIN_DIGITS && magnitude.bytes().all(|b| b.is_ascii_digit());
-    if plain {
-        // `-0` is no other number than `0`.
-        let shown = if magnitude == "0" { magnitude } else { text };
-        out.extend_from_slice(shown.as_bytes());
+    let is_small_integer =
+        magnitude.len() <= MAX_EXACT_DIGITS && magnitude.bytes().all(|b| b.is_ascii_digit());
+    if is_small_integer {
+        // Normalize `-0` to `0`.
+        let normalized = if magnitude == "0" { magnitude } else { text };
+        out.extend_from_slice(normalized.as_bytes());
         return Ok(());
     }
     let decimal = Decimal::read(magnitude);
@@ -27,24 +27,22 @@ pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
     let double: f64 = magnitude.parse().expect("the form of a JSON number");
     if double > MAX_EXACT_JSON_INTEGER as f64 {
         return Err(format!(
-            "a number lies within ±{MAX_EXACT_JSON_INTEGER}, beyond which readers of JSON \
-             differ: send a larger one as a string"
+            "a number must be within ±{MAX_EXACT_JSON_INTEGER} to be exact in all JSON parsers; \
+             send a larger one as a string"
         ));
     }
-    let kept = Decimal::read(&format!("{double:e}"));
-    // As short a text of the same double is as good: of two that are equally near,
-    // others print the one, Rust the other.
-    if decimal.digits.len() > kept.digits.len() {
-        return Err(
-            "this number has more digits than readers of JSON keep (a double's, some 16): \
+    let round_tripped = Decimal::read(&format!("{double:e}"));
+    // Compare only the number of digits: when two shortest decimals are equally close to a double,
+    // Rust and other formatters may choose differently.
+    if decimal.digits.len() > round_tripped.digits.len() {
+        return Err("number exceeds double precision (about 16 digits); \
              round it, or send it as a string"
-                .to_owned(),
-        );
+            .to_owned());
     }
     if text.len() > magnitude.len() {
         out.push(b'-');
     }
-    kept.put(out);
+    round_tripped.put(out);
     Ok(())
 }
 
@@ -56,29 +54,23 @@ struct Decimal {
 }
 
 impl Decimal {
-    /// Reads a magnitude of the form of a JSON number.
+    /// Parses an unsigned JSON number.
     fn read(text: &str) -> Decimal {
         let (mantissa, exponent) = match text.split_once(['e', 'E']) {
-            Some((mantissa, exponent)) => (mantissa, small(exponent)),
+            Some((mantissa, exponent)) => (mantissa, parse_exponent(exponent)),
             None => (text, 0),
         };
-        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let mut digits: Vec<u8> = whole.bytes().chain(fraction.bytes()).collect();
+        let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+        let mut digits: Vec<u8> = integer.bytes().chain(fraction.bytes()).collect();
         let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
         digits.drain(..zeros);
         while digits.last() == Some(&b'0') {
             digits.pop();
         }
         if digits.is_empty() {
-            return Decimal {
-                digits,
-                exponent: 0,
-            };
+            return Decimal { digits, exponent: 0 };
         }
-        Decimal {
-            digits,
-            exponent: exponent + whole.len() as i64 - zeros as i64,
-        }
+        Decimal { digits, exponent: exponent + integer.len() as i64 - zeros as i64 }
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -93,8 +85,8 @@ impl Decimal {
             out.extend_from_slice(digits);
             zeros(out, point - digits.len() as i64);
         } else if point > 0 {
-            let (whole, fraction) = digits.split_at(point as usize);
-            out.extend_from_slice(whole);
+            let (integer, fraction) = digits.split_at(point as usize);
+            out.extend_from_slice(integer);
             out.push(b'.');
             out.extend_from_slice(fraction);
         } else if point > -6 {
@@ -112,13 +104,13 @@ impl Decimal {
     }
 }
 
-/// An exponent, cut off far beyond what any double has.
-fn small(exponent: &str) -> i64 {
-    const FAR: i64 = 1 << 40;
+/// Parses an exponent, saturating far beyond the range of a double.
+fn parse_exponent(exponent: &str) -> i64 {
+    const MAX_EXPONENT: i64 = 1 << 40;
     let negative = exponent.starts_with('-');
     let mut size = 0;
     for digit in exponent.bytes().filter(u8::is_ascii_digit) {
-        size = FAR.min(size * 10 + i64::from(digit - b'0'));
+        size = MAX_EXPONENT.min(size * 10 + i64::from(digit - b'0'));
     }
     if negative { -size } else { size }
 }

@@ -1,19 +1,18 @@
-//! The order of JSON values, and the way into arrays and objects.
+//! Ordering and traversal of canonical JSON text.
 //!
-//! Promises: total, and equal just where texts are equal. All of this takes
-//! canonical texts and gives canonical texts; what it makes of others is some
-//! answer and no panic.
+//! The order is total and consistent with string equality. All functions expect canonical JSON; on
+//! other input the result is unspecified.
 
 use std::cmp::Ordering;
 
-/// A canonical text, in the order of values that [`super`] tells.
+/// Canonical JSON text, ordered by value as described in [`super`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ordered<'a>(pub &'a str);
 
 impl Ord for Ordered<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        // Texts that differ while their values do not are not canonical; they
-        // are told apart all the same, so that this is an order on all texts.
+        // Non-canonical texts can differ while their values are equal. Break such ties by text to
+        // keep the order total.
         compare(self.0, other.0).then_with(|| self.0.cmp(other.0))
     }
 }
@@ -24,38 +23,38 @@ impl PartialOrd for Ordered<'_> {
     }
 }
 
-/// The items of an array.
+/// Iterates over the elements of a JSON array.
 pub fn items(array: &str) -> impl Iterator<Item = &str> {
-    let mut rest = inside(array);
+    let mut rest = strip_delimiters(array);
     std::iter::from_fn(move || {
-        let item = rest.get(..value_length(rest)).filter(|it| !it.is_empty())?;
-        rest = after(rest, item.len());
+        let item = rest.get(..value_length(rest)).filter(|text| !text.is_empty())?;
+        rest = skip_value(rest, item.len());
         Some(item)
     })
 }
 
-/// The members of an object: key, still quoted, and value.
+/// Iterates over the keys (still quoted) and values of a JSON object.
 pub fn members(object: &str) -> impl Iterator<Item = (&str, &str)> {
-    let mut rest = inside(object);
+    let mut rest = strip_delimiters(object);
     std::iter::from_fn(move || {
-        let key = rest.get(..value_length(rest)).filter(|it| !it.is_empty())?;
-        rest = after(rest, key.len());
+        let key = rest.get(..value_length(rest)).filter(|text| !text.is_empty())?;
+        rest = skip_value(rest, key.len());
         let value = &rest[..value_length(rest)];
-        rest = after(rest, value.len());
+        rest = skip_value(rest, value.len());
         Some((key, value))
     })
 }
 
-/// The string that a quoted text names.
+/// Decodes a JSON string literal.
 pub fn unquoted(text: &str) -> String {
     let bytes = unescaped(text).collect();
     String::from_utf8(bytes).expect("a canonical string is UTF-8")
 }
 
 fn compare(one: &str, other: &str) -> Ordering {
-    let kinds = kind(one).cmp(&kind(other));
-    if kinds.is_ne() {
-        return kinds;
+    let type_order = type_rank(one).cmp(&type_rank(other));
+    if type_order.is_ne() {
+        return type_order;
     }
     match one.bytes().next() {
         Some(b'-' | b'0'..=b'9') => {
@@ -63,18 +62,16 @@ fn compare(one: &str, other: &str) -> Ordering {
             number(one).total_cmp(&number(other))
         }
         Some(b'"') => unescaped(one).cmp(unescaped(other)),
-        Some(b'[') => compare_all(items(one), items(other), compare),
-        Some(b'{') => compare_all(members(one), members(other), |(key, value), (k, v)| {
-            unescaped(key)
-                .cmp(unescaped(k))
-                .then_with(|| compare(value, v))
+        Some(b'[') => compare_sequences(items(one), items(other), compare),
+        Some(b'{') => compare_sequences(members(one), members(other), |(key, value), (k, v)| {
+            unescaped(key).cmp(unescaped(k)).then_with(|| compare(value, v))
         }),
         _ => Ordering::Equal,
     }
 }
 
-/// Item by item; of two that agree as far as the shorter goes, the shorter.
-fn compare_all<T>(
+/// Compares two sequences lexicographically.
+fn compare_sequences<T>(
     mut one: impl Iterator<Item = T>,
     mut other: impl Iterator<Item = T>,
     compare: impl Fn(T, T) -> Ordering,
@@ -92,7 +89,7 @@ fn compare_all<T>(
     }
 }
 
-fn kind(text: &str) -> u8 {
+fn type_rank(text: &str) -> u8 {
     match text.bytes().next() {
         Some(b'n') | None => 0,
         Some(b'f') => 1,
@@ -104,17 +101,17 @@ fn kind(text: &str) -> u8 {
     }
 }
 
-/// What an array or object has between its brackets.
-fn inside(text: &str) -> &str {
+/// Strips the enclosing brackets or quotes.
+fn strip_delimiters(text: &str) -> &str {
     text.get(1..text.len().saturating_sub(1)).unwrap_or("")
 }
 
-/// What follows a value and the comma or colon after it.
-fn after(text: &str, length: usize) -> &str {
+/// Skips a value of `length` bytes and the comma or colon after it.
+fn skip_value(text: &str, length: usize) -> &str {
     text.get(length + 1..).unwrap_or("")
 }
 
-/// The length of the value that the text begins with.
+/// Returns the length in bytes of the first JSON value in `text`.
 fn value_length(text: &str) -> usize {
     let (mut depth, mut quoted, mut escaped) = (0_usize, false, false);
     for (at, byte) in text.bytes().enumerate() {
@@ -132,9 +129,9 @@ fn value_length(text: &str) -> usize {
     text.len()
 }
 
-/// The bytes of the string that a quoted text names.
+/// Iterates over the decoded bytes of a JSON string literal.
 fn unescaped(text: &str) -> impl Iterator<Item = u8> {
-    let mut bytes = inside(text).bytes();
+    let mut bytes = strip_delimiters(text).bytes();
     std::iter::from_fn(move || {
         let byte = bytes.next()?;
         if byte != b'\\' {
@@ -147,7 +144,7 @@ fn unescaped(text: &str) -> impl Iterator<Item = u8> {
             b'r' => b'\r',
             b't' => b'\t',
             b'u' => {
-                // A canonical text escapes nothing above 0x1f like this.
+                // Canonical JSON uses `\u` only for code points up to 0x1f.
                 let mut code = 0;
                 for _ in 0..4 {
                     let digit = char::from(bytes.next()?).to_digit(16)?;
