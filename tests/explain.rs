@@ -365,7 +365,7 @@ fn cli_prints_explanation() {
     let (code, stdout, stderr) = run(&["get", "baskets", "told", "--explain", "--r", "all"]);
     assert_eq!(code, Some(0), "{stderr}");
     let first = stdout.lines().next().expect("a line");
-    assert!(first.contains("folded 2 siblings"), "{first}");
+    assert!(first.contains("merged 2 siblings"), "{first}");
     for text in
         ["held by", "a b c", "primary", "fuel", "cart-union@sha256:", r#"{"apple":1,"pear":2}"#]
     {

@@ -93,7 +93,7 @@ fn separate_clusters_never_merge_and_unjoined_nodes_report_reason() {
             if expected.iter().all(|text| reason.contains(text)) { Ok(()) } else { Err(reason) }
         });
     };
-    wait_for_reason(c, &["no seed answers", &dead_address]);
+    wait_for_reason(c, &["no seed responds", &dead_address]);
     wait_for_reason(d, &["know no cluster yet", &c.address()]);
     let response = c.http().get("/readyz").assert_status(503);
     assert_eq!(response.header("retry-after"), Some("1"));

@@ -383,7 +383,7 @@ fn module_kind_incompatible_with_table_is_rejected() {
     let by_upload = cluster.client(0).send(upload_request("firm", "", read_module("lww.wasm")));
     for rejected in [by_name, by_upload] {
         let detail = rejected.assert_error(422, "invalid_module");
-        assert!(detail.contains("folds siblings"), "{detail}");
+        assert!(detail.contains("merges siblings"), "{detail}");
         assert!(detail.contains("a strict table takes data types"), "{detail}");
     }
     cluster.client(0).post(&dry_run_path("firm"), request_body("or-cart")).assert_status(200);

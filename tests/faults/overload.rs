@@ -105,7 +105,7 @@ fn excess_requests_are_rejected_before_reading_body() {
         "{metrics}"
     );
     wait_until("the overload is logged", || {
-        cluster.nodes[0].log_text().contains("overloaded: requests were refused")
+        cluster.nodes[0].log_text().contains("overloaded: requests were rejected")
     });
 }
 

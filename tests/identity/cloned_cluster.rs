@@ -93,7 +93,10 @@ fn cloned_strict_tables_work_without_original() {
             assert!(version(&read) > *original_version);
             cloned_cluster.client(0).put(&path(key), "theirs").assert_status(204);
         }
-        wait_for_log(&cloned_cluster.nodes[0], "strict tables go on with what this node has");
+        wait_for_log(
+            &cloned_cluster.nodes[0],
+            "strict tables were recovered from this node's data",
+        );
     }
     for (key, original_version) in versions.iter().enumerate() {
         let read = cluster.client(0).get(&path(key)).assert_status(200);

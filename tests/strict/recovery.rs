@@ -79,7 +79,7 @@ fn last_node_recovers_after_losing_majority() {
     assert_eq!(a.http().get(&format!("{}?timeout_ms=500", path(0))).status, 503);
 
     // An invalid `--lost` list is rejected and changes nothing.
-    for (lost, reason) in [("a,b,c", "is up"), ("b", "c does not answer"), ("x", "no member")] {
+    for (lost, reason) in [("a,b,c", "is up"), ("b", "c does not respond"), ("x", "no member")] {
         let (succeeded, output_text) = recover(&cluster, 0, lost);
         assert!(!succeeded && output_text.contains(reason), "{lost}: {output_text}");
     }

@@ -101,22 +101,21 @@ impl AuthFailure {
         let (code, detail) = match self {
             AuthFailure::MissingKey => (
                 ErrorCode::Unauthenticated,
-                "this cluster serves holders of keys: send Authorization: Bearer kf_…; whoever \
-                 runs the cluster makes one with `kinfold access create`",
+                "authentication required: send Authorization: Bearer kf_…; an administrator can \
+                 create an access key with `kinfold access create`",
             ),
             AuthFailure::UnknownKey => (
                 ErrorCode::Unauthenticated,
-                "this is no key of this cluster; one that was just made may take a moment to reach \
-                 all nodes",
+                "unknown access key; a new key may take a moment to reach all nodes",
             ),
             AuthFailure::Expired => {
-                (ErrorCode::AccessKeyExpired, "the key has expired; ask for another one")
+                (ErrorCode::AccessKeyExpired, "the key has expired; request a new one")
             }
             AuthFailure::Revoked => {
-                (ErrorCode::AccessKeyRevoked, "the key was revoked; ask for another one")
+                (ErrorCode::AccessKeyRevoked, "the key was revoked; request a new one")
             }
             AuthFailure::KeysNotSynced => {
-                let reason = "this node does not know yet which keys there are; try again";
+                let reason = "this node has not received the access keys yet; try again";
                 return Problem::new(ErrorCode::NotReady, reason);
             }
         };
@@ -493,7 +492,7 @@ impl Caller<'_> {
         if let Some(unlogged) = self.should_log(action.as_str()) {
             tracing::warn!(
                 by = %self, %action, reason, missing, unlogged,
-                "a request was served that will be refused once access is enforced"
+                "a request was served that will be rejected once access is enforced"
             );
         }
         Ok(())
@@ -549,12 +548,12 @@ impl Caller<'_> {
         match self.principal {
             _ if self.is_stale => Problem::new(
                 ErrorCode::NotReady,
-                "this node has heard no other one since it started, or for longer than \
-                 access.stale_after, and does not know whether keys still hold; ask another node",
+                "this node cannot validate access keys: no peer contact since startup or for \
+                 longer than access.stale_after; try another node",
             ),
             Principal::Unauthenticated(failure) => failure.problem(),
             Principal::ClusterSecret => AuthFailure::MissingKey.problem().with_prefix(
-                "a request that is signed with the cluster's secret is good for /v1/access/keys \
+                "a request that is signed with the cluster's secret is valid for /v1/access/keys \
                  only; ",
             ),
             Principal::AuthDisabled | Principal::Key(_) => forbidden(missing),
@@ -566,7 +565,7 @@ impl Caller<'_> {
 fn forbidden(missing: &str) -> Problem {
     Problem::new(
         ErrorCode::Forbidden,
-        format_args!("the key does not allow this: it lacks {missing}"),
+        format_args!("permission denied: the access key lacks {missing}"),
     )
     .with_field("missing", missing.into())
 }

@@ -315,9 +315,7 @@ async fn read_selected(
     let mut records = records.into_iter();
     let (Some(BackupRecord::BucketFilter(width, wanted)), None) = (records.next(), records.next())
     else {
-        return Err(Problem::bad_request(
-            "the body names the items or the buckets that are wanted, and nothing else",
-        ));
+        return Err(Problem::bad_request("the body must list only the requested items or buckets"));
     };
     let buckets = BucketFilter::new(width, wanted);
     if !buckets.is_well_formed() {
@@ -369,7 +367,10 @@ fn check_restore_id(query: &Query, table: &Table, restore_id: &str) -> Result<()
     match query.get("run") {
         Some(requested_id) if *requested_id != *restore_id => Err(Problem::new(
             ErrorCode::InvalidTable,
-            format_args!("another command fills {} by now, and nothing was stored", table.name),
+            format_args!(
+                "another command has taken over the restore of {}; nothing was stored",
+                table.name
+            ),
         )),
         _ => Ok(()),
     }
@@ -386,9 +387,9 @@ async fn restore_items(
         return Err(Problem::new(
             ErrorCode::InvalidTable,
             format_args!(
-                "{} is not being restored, and nothing was done: old states beside live ones would \
-                 bring back what was deleted; `kinfold restore` makes a new table, or writes items \
-                 with --into",
+                "{} is not being restored, and nothing was done: merging old state into a live \
+                 table would resurrect deleted items; `kinfold restore` creates a new table, or \
+                 writes items with --into",
                 table.name
             ),
         ));
@@ -453,7 +454,7 @@ fn parse_quorum(query: &Query, table: &Table) -> Result<QuorumOptions, Problem> 
 
 fn unexpected_response(response: &NodeResponse) -> Problem {
     tracing::error!(?response, "unexpected response to a backup or restore request");
-    Problem::new(ErrorCode::StorageFailed, "the node cannot say what became of it")
+    Problem::new(ErrorCode::StorageFailed, "the outcome of the request is unknown")
 }
 
 /// Reads the request body and decodes its backup records.
@@ -467,7 +468,7 @@ async fn read_records(
     let mut rest = &body[..];
     let mut records = Vec::new();
     while let Some(record) = backup_stream::read(&mut rest).map_err(|error| {
-        Problem::bad_request(format_args!("the body is no {MEDIA_TYPE}: {error}"))
+        Problem::bad_request(format_args!("the body is not valid {MEDIA_TYPE}: {error}"))
     })? {
         records.push(record);
         if records.len() > MAX_ITEMS as usize {

@@ -210,7 +210,7 @@ async fn read_body(
     items::reject_partial_content(request.header_flags, &request.parts.headers)?;
     if request.parts.headers.contains_key(headers::IDEMPOTENCY_KEY) {
         return Err(Problem::bad_request(
-            "Idempotency-Key names one write, and a batch has many; give each of them an \
+            "Idempotency-Key identifies one write, and a batch has many; give each of them an \
              idempotency_key of its own",
         ));
     }
@@ -464,8 +464,8 @@ impl BatchResponseBuilder {
         let responses = [b"\"answers\":[", &self.text[..], b"]"].concat();
         if self.failed > 0 {
             let detail = format_args!(
-                "{} of {requests} requests failed; each answer has its status, and a write that is \
-                 stored \"no\" can be sent again",
+                "{} of {requests} requests failed; each response has its status, and a write \
+                 that is stored \"no\" can be retried",
                 self.failed
             );
             let problem = Problem::new(ErrorCode::BatchIncomplete, detail);

@@ -59,7 +59,7 @@ impl RequestBody {
     pub async fn read(&mut self, limit_bytes: u64) -> Result<Bytes, Problem> {
         let too_large = || {
             Problem::body_too_large(format_args!(
-                "the body is longer than the {limit_bytes} bytes that are taken here"
+                "the body exceeds the limit of {limit_bytes} bytes"
             ))
         };
         let Some(incoming) = &mut self.incoming else {
@@ -108,7 +108,7 @@ impl RequestBody {
                         Err(Problem::new(
                             ErrorCode::RequestTimeout,
                             format_args!(
-                                "the body did not come within {} s",
+                                "the body did not arrive within {} s",
                                 READ_TIMEOUT.as_secs()
                             ),
                         ))

@@ -164,7 +164,7 @@ async fn handle(
     parts: &Parts,
     caller: &Caller<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
-    let advice = "changes are sent as application/json, or without an end as application/x-ndjson";
+    let advice = "changes are sent as application/json, or streamed as application/x-ndjson";
     let is_streaming = pagination::wants_stream(parts, advice)?;
     let table = items::resolve_table(node, table)?;
     let rate_limits = RateLimitScope::new(caller, &table);
@@ -213,7 +213,7 @@ impl ChangeFeedReader {
         let limit = parse_limit(&query)?;
         if is_streaming && limit == Some(0) {
             return Err(Problem::bad_request(
-                "limit is 0, and a stream sends items; leave it out, or ask for application/json",
+                "limit is 0, and a stream sends items; omit limit, or request application/json",
             ));
         }
         // A stream sends its initial cursor immediately.
@@ -324,7 +324,8 @@ fn resolve_history(table: &Table, every: bool) -> Result<Option<HistoryDefinitio
     };
     let name = &table.name;
     let detail = format_args!(
-        "{name} does not keep {description}; `kinfold table set {name} --{flag} 7d` has it do so from then on"
+        "{name} does not keep {description}; `kinfold table set {name} --{flag} 7d` enables this \
+         for future writes"
     );
     Err(Problem::new(ErrorCode::ChangeFeedDisabled, detail))
 }
@@ -337,7 +338,8 @@ fn parse_limit(query: &Query) -> Result<Option<u32>, Problem> {
     let limit = parse_u64(text).filter(|limit| *limit <= MAX_PAGE_ITEMS.into());
     limit.map(|limit| Some(limit as u32)).ok_or_else(|| {
         Problem::bad_request(format_args!(
-            "limit is {:?}; an answer has 0..={MAX_PAGE_ITEMS} items, and its cursor leads on",
+            "limit is {:?}; a page has 0..={MAX_PAGE_ITEMS} items, and its cursor points to the \
+             next page",
             path::truncate(text)
         ))
     })
@@ -351,7 +353,7 @@ pub fn parse_wait_ms(query: &Query) -> Result<u64, Problem> {
     let wait_ms = parse_duration_ms(text).filter(|ms| *ms <= MAX_WAIT_MS);
     wait_ms.ok_or_else(|| {
         Problem::bad_request(format_args!(
-            "wait is {:?}; it is a span of time up to a minute, like 30s",
+            "wait is {:?}; expected a duration of up to a minute, like 30s",
             path::truncate(text)
         ))
     })

@@ -331,14 +331,14 @@ fn decommission_warnings(node: &Node) -> Vec<String> {
     if !under_replicated.is_empty() {
         warnings.push(format!(
             "{staying} nodes stay, and these tables have a larger n: {}; their items will have \
-             fewer copies",
+             fewer replicas",
             format_names(&under_replicated)
         ));
     }
     if !unwritable.is_empty() {
         warnings.push(format!(
             "writes to these tables need more than the {staying} nodes that stay, and will be \
-             refused: {}; lower their n or w",
+             rejected: {}; lower their n or w",
             format_names(&unwritable)
         ));
     }

@@ -174,7 +174,10 @@ fn handle(file: Option<&str>, request: &ApiRequest<'_>) -> ApiResult {
 fn serve(name: &str, request: &HeaderMap) -> ApiResult {
     let found = FILES.iter().find(|file| file.name == name);
     let file = found.ok_or_else(|| {
-        Problem::new(ErrorCode::NoSuchPath, "the console has no such file; it begins at /console")
+        Problem::new(
+            ErrorCode::NoSuchPath,
+            "the console has no such file; its start page is /console",
+        )
     })?;
     let mut response = Response::new(Body::default());
     if file.matches_if_none_match(request) {

@@ -48,9 +48,9 @@ pub fn from_headers(
         return Ok(None);
     };
     if values.next().is_some() {
-        return Err(invalid_context("it is given twice"));
+        return Err(invalid_context("the header is given twice"));
     }
-    let token = value.to_str().map_err(|_| invalid_context("it is not ASCII"))?;
+    let token = value.to_str().map_err(|_| invalid_context("the header is not ASCII"))?;
     parse(key, token).map(Some)
 }
 

@@ -90,8 +90,8 @@ impl CursorScope<'_> {
 pub fn invalid_cursor() -> Problem {
     Problem::new(
         ErrorCode::InvalidCursor,
-        "the cursor is not one of this list: it goes with the path, prefix, start, end, reverse \
-         and segment that it came from, and ends with its table; begin again without one",
+        "invalid cursor: a cursor is only valid for the table, path, prefix, start, end, reverse \
+         and segment that produced it; restart the scan without one",
     )
 }
 
@@ -99,8 +99,8 @@ pub fn invalid_cursor() -> Problem {
 pub fn invalid_change_feed_cursor() -> Problem {
     Problem::new(
         ErrorCode::InvalidCursor,
-        "the cursor is not one of this table's changes, or its table was deleted since; begin anew: \
-         take a fresh cursor by a request without one, list the table, then follow from that cursor",
+        "the cursor does not belong to this table's change feed, or its table was deleted; get a \
+         fresh cursor with a request that has none, scan the table, then resume from that cursor",
     )
 }
 

@@ -47,7 +47,7 @@ impl Api {
             RequestBody::new(header_flags, body).discard();
             let problem = Problem::new(
                 ErrorCode::NoSuchPath,
-                "no resource has this path; GET /openapi.json lists those there are",
+                "no resource has this path; GET /openapi.json lists all paths",
             );
             return problem.for_method(&parts.method).into_response().map(ResponseBody::from);
         };

@@ -59,7 +59,8 @@ async fn handle(
         accept::best_match(&request.parts.headers, &[JSON, NDJSON]).ok_or_else(|| {
             Problem::new(
                 ErrorCode::NotAcceptable,
-                "a dry run is told as application/json, or as application/x-ndjson line by line",
+                "a dry run is reported as application/json, or as application/x-ndjson line by \
+                 line",
             )
         })?;
     let table = path::decode_string(table)?
@@ -132,13 +133,13 @@ struct NumericParam {
 
 const LIMIT_PARAM: NumericParam = NumericParam {
     name: "limit",
-    description: "how many items are tried at most",
+    description: "the maximum number of items to test",
     default: DEFAULT_ITEM_LIMIT,
     max: MAX_ITEM_LIMIT,
 };
 const EXAMPLES_PARAM: NumericParam = NumericParam {
     name: "examples",
-    description: "how many examples of each kind are wanted at most",
+    description: "the maximum number of examples of each kind",
     default: DEFAULT_EXAMPLE_COUNT as u64,
     max: MAX_REQUESTED_EXAMPLES as u64,
 };
@@ -146,7 +147,7 @@ const EXAMPLES_PARAM: NumericParam = NumericParam {
 impl NumericParam {
     fn out_of_range_error(&self, value: &dyn std::fmt::Display) -> Problem {
         let NumericParam { name, description, max, .. } = self;
-        Problem::bad_request(format_args!("{name} is {value}; it is {description}, 1..={max}"))
+        Problem::bad_request(format_args!("{name} is {value}; expected {description}, 1..={max}"))
     }
 
     fn check(&self, value: u64) -> Result<(), Problem> {
@@ -203,7 +204,7 @@ fn flatten_result<E>(
 ) -> Result<DryRunReport, Problem> {
     match report {
         Ok(report) => Ok(report?),
-        Err(_) => Err(Rejection::NotReady("it is shutting down".to_owned()).into()),
+        Err(_) => Err(Rejection::NotReady("the node is shutting down".to_owned()).into()),
     }
 }
 
@@ -358,22 +359,22 @@ fn notes(report: &DryRunReport) -> Vec<String> {
     let mut notes = Vec::new();
     if report.is_sample {
         let note = match report.stop_reason {
-            Some(_) => "a sample of the table's items was tried, those in conflict first",
-            None => "all of the table's items were looked at",
+            Some(_) => "a sample of the table's items was tested, those in conflict first",
+            None => "all of the table's items were examined",
         };
         return vec![note.to_owned()];
     }
     let eager = |module: &ModuleInfo| module.merges_eagerly();
     if report.table.module.as_ref().is_some_and(eager) {
         notes.push(
-            "the table folds eagerly, when siblings meet: few are stored at any time, and what \
-             was folded before is not tried again"
+            "the table merges siblings eagerly, so few are stored at any time; earlier merges \
+             are not tested again"
                 .to_owned(),
         );
     }
     match report.stop_reason {
         Some(StopReason::ItemLimit) => notes.push(format!(
-            "stopped after {} items, as the limit says; what lies beyond was not looked at",
+            "stopped after {} items because of the limit; the remaining items were not examined",
             report.results.items_tested()
         )),
         Some(StopReason::Timeout) => notes.push(format!(
@@ -384,7 +385,7 @@ fn notes(report: &DryRunReport) -> Vec<String> {
     }
     if report.partitions_unread > 0 {
         notes.push(format!(
-            "no replica of {} partitions answered; their items are not in the figures",
+            "no replica of {} partitions responded; their items are not counted",
             report.partitions_unread
         ));
     }

@@ -118,7 +118,7 @@ impl Endpoint {
             (EndpointCategory::Items, READ_METHODS) => "; one item is written at its own path",
             _ => "",
         };
-        Err(Problem::method_not_allowed(allow, format_args!("this path takes {allow}{hint}")))
+        Err(Problem::method_not_allowed(allow, format_args!("this path allows {allow}{hint}")))
     }
 }
 

@@ -30,16 +30,15 @@ pub fn parse(text: &str, now_us: u64) -> Result<u64, Problem> {
     }
     let invalid = |reason: &str| {
         Problem::bad_request(format_args!(
-            "expires is {:?}, {reason}; write a span with its unit, like 30d or 15min, a time like \
-             2027-01-31T12:00:00Z, or never",
+            "expires is {:?}, {reason}; write a duration with its unit, like 30d or 15min, a \
+             time like 2027-01-31T12:00:00Z, or never",
             truncate(text)
         ))
     };
     let expires_at_us = match expiry::parse_duration_ms(text) {
         Some(duration_ms) => now_us.saturating_add(duration_ms.saturating_mul(1_000)),
-        None => {
-            parse_timestamp(text).ok_or_else(|| invalid("which is neither a span nor a time"))?
-        }
+        None => parse_timestamp(text)
+            .ok_or_else(|| invalid("which is neither a duration nor a time"))?,
     };
     match expires_at_us.checked_sub(now_us) {
         None | Some(0) => Err(invalid("which has passed")),
@@ -74,7 +73,7 @@ pub fn from_request<'a>(
 ) -> Result<Option<(&'a str, u64)>, Problem> {
     if headers.contains_key(headers::EXPIRES) {
         return Err(Problem::bad_request(
-            "Kinfold-Expires is a header of answers; a write says ?expires=30d",
+            "Kinfold-Expires is a response header; set a write's TTL with ?expires=30d",
         ));
     }
     query.get(EXPIRES_PARAM).map(|text| parse_if_supported(node, text)).transpose()

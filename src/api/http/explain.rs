@@ -117,7 +117,7 @@ fn summarize(explanation: &Explanation, reason: Option<&str>, names: &NodeNames)
     };
     let responded = explanation.replicas.iter().filter(has_responded).count();
     let replica_summary =
-        format!("{responded} of the {} asked", plural(explanation.replicas.len(), "replica"));
+        format!("{responded} of the {} queried", plural(explanation.replicas.len(), "replica"));
     let mut writer_nodes: Vec<String> =
         explanation.set.siblings().map(|(dot, _)| names.name_of(dot.actor.node)).collect();
     writer_nodes.sort();
@@ -136,43 +136,52 @@ fn summarize(explanation: &Explanation, reason: Option<&str>, names: &NodeNames)
     });
     let reason_suffix = reason.map_or_else(String::new, |reason| format!(": {reason}"));
     match outcome(explanation) {
-        "refused" => format!("{replica_summary} answered, too few{reason_suffix}."),
-        "absent" => format!("{replica_summary} answered, and none of them ever heard of the item."),
+        "refused" => format!("{replica_summary} responded, too few{reason_suffix}."),
+        "absent" => {
+            format!("{replica_summary} responded, and none of them has a record of the item.")
+        }
         "deleted" if explanation.merge.is_some() => {
-            format!("{replica_summary} answered; {module} folded {siblings} into a deletion{cost}.")
+            format!(
+                "{replica_summary} responded; {module} merged {siblings} into a deletion{cost}."
+            )
         }
         "deleted" if explanation.set.is_empty() => {
             format!(
-                "{replica_summary} answered; the item is gone: it was deleted, or it has ended."
+                "{replica_summary} responded; the item is gone: it was deleted, or it has \
+                 expired."
             )
         }
         "deleted" => {
-            format!("{replica_summary} answered; the item was deleted, {siblings} of it are left.")
+            format!("{replica_summary} responded; the item was deleted, {siblings} of it are left.")
         }
         "siblings" => {
             format!(
-                "{replica_summary} answered; the client gets {siblings}, as {module} folds them{reason_suffix}."
+                "{replica_summary} responded; the client gets {siblings}, as {module} folds \
+                 them{reason_suffix}."
             )
         }
         "folded" => {
-            format!("{replica_summary} answered; {module} folded {siblings} into one value{cost}.")
+            format!("{replica_summary} responded; {module} merged {siblings} into one value{cost}.")
         }
-        "rendered" => format!("{replica_summary} answered; {module} rendered the one state{cost}."),
+        "rendered" => {
+            format!("{replica_summary} responded; {module} rendered the one state{cost}.")
+        }
         "value" if explanation.set.len() > 1 => {
             format!(
-                "{replica_summary} answered; {siblings} have the same bytes and type: one value."
+                "{replica_summary} responded; {siblings} have the same bytes and type: one value."
             )
         }
         "value" => {
             format!(
-                "{replica_summary} answered; there is no conflict, so the value is as it was written."
+                "{replica_summary} responded; there is no conflict, so the value is as it was \
+                 written."
             )
         }
         "unresolved" => {
-            format!("{replica_summary} answered; {module} declines to fold {siblings}{cost}.")
+            format!("{replica_summary} responded; {module} declines to merge {siblings}{cost}.")
         }
         _ => format!(
-            "{replica_summary} answered; {module} did not fold {siblings}{cost}{reason_suffix}."
+            "{replica_summary} responded; {module} did not merge {siblings}{cost}{reason_suffix}."
         ),
     }
 }

@@ -86,7 +86,7 @@ fn readiness(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     if request.caller.rejects_all_keys() {
         return Err(Problem::new(
             ErrorCode::NotReady,
-            "this node has heard no other one since it started, or for longer than access.stale_after",
+            "no peer contact since startup or for longer than access.stale_after",
         ));
     }
     node.load_balancer_readiness().map_err(|reason| {
@@ -96,7 +96,7 @@ fn readiness(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
         } else {
             Problem::new(
                 ErrorCode::NotReady,
-                "this node is not ready; a key that may observe is told why",
+                "this node is not ready; use an access key with the observe permission to see why",
             )
         }
     })?;

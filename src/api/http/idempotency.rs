@@ -56,8 +56,8 @@ pub fn parse_key(key: &[u8]) -> Result<&[u8], Problem> {
     let key = unquoted.unwrap_or(key);
     if !(1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&key.len()) {
         return Err(Problem::bad_request(format_args!(
-            "an Idempotency-Key has 1 to {MAX_IDEMPOTENCY_KEY_BYTES} bytes; a fresh UUID for each write does \
-             well"
+            "an Idempotency-Key has 1 to {MAX_IDEMPOTENCY_KEY_BYTES} bytes; use a new UUID for \
+             each write"
         )));
     }
     Ok(key)

@@ -108,7 +108,8 @@ async fn handle(
     if let Some(built_partitions) = node.backfill_progress(&table, &index).await? {
         let partition_count = node.partition_count();
         let detail = format_args!(
-            "{} has the items of {built_partitions} partitions of {partition_count} so far; ask again in a moment",
+            "{} has indexed {built_partitions} of {partition_count} partitions so far; retry \
+             shortly",
             index.name
         );
         let problem = Problem::new(ErrorCode::IndexBuilding, detail);
@@ -128,7 +129,7 @@ fn find_index(table: &Table, segment: &str) -> Result<SecondaryIndex, Problem> {
         let index_names: Vec<&str> =
             table.definition.indexes.0.keys().map(|entry| &**entry).collect();
         let hint = if index_names.is_empty() {
-            "it has none, and a strict table gets some with its setting indexes".to_owned()
+            "the table has none; define them with the indexes setting of a strict table".to_owned()
         } else {
             format!("it has {}", index_names.join(", "))
         };
@@ -172,11 +173,11 @@ fn parse_lookup(
     };
     let is_bounded = lookup.prefix.is_some() || lookup.start.is_some() || lookup.end.is_some();
     let error_detail = if index.is_local && lookup.partition_key.is_empty() {
-        "is kept within each partition key: name one with ?partition_key="
+        "is local to each partition key: specify one with ?partition_key="
     } else if !index.is_local && !lookup.partition_key.is_empty() {
-        "goes across partition keys: leave partition_key out"
+        "is global: omit partition_key"
     } else if lookup.value.is_none() && !index.sorts_by_lookup_field() {
-        "needs a value to look up: put it behind its name in the path, as JSON"
+        "needs a value to look up: put it after the index name in the path, as JSON"
     } else if is_bounded && index.sort_field.is_none() && !index.sorts_by_lookup_field() {
         "has no second field to sort by: leave out prefix, start and end"
     } else if lookup.prefix.as_ref().is_some_and(|entry| !entry.is_string()) {

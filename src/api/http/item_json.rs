@@ -415,7 +415,9 @@ pub fn parse_value(
             return Err("value and value_base64 are both given; send one of them".to_owned());
         }
         (None, None) => {
-            return Err("a put has a value: any JSON as value, or bytes as value_base64".to_owned());
+            return Err(
+                "a put requires a value: any JSON as value, or bytes as value_base64".to_owned()
+            );
         }
         (None, Some(base64)) => {
             let bytes = decode_base64("value_base64", base64)?;

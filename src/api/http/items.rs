@@ -148,7 +148,7 @@ fn parse_target<'a>(
     if is_operation && !is_post {
         return Err(Problem::method_not_allowed(
             "POST",
-            "operations are posted; a GET of the item shows what they came to",
+            "operations require POST; GET the item to read the result",
         ));
     }
     Ok(ItemTarget {
@@ -233,21 +233,21 @@ async fn get(
     let query = Query::parse(parts.uri.query(), &READ_PARAMS).map_err(|problem| {
         let has_scan_params = scans::has_scan_params(parts.uri.query().unwrap_or_default());
         if has_scan_params && !target.table.definition.sort_keys {
-Problem::bad_request(format_args!(
-                "{0} has no sort keys, so this path is one item and no list; all items of the table \
-                 are at /v1/tables/{0}/items",
+            Problem::bad_request(format_args!(
+                "{0} has no sort keys, so this path is one item and cannot be scanned; all items \
+                 of the table are at /v1/tables/{0}/items",
                 target.table.name
             ))
-} else {
-problem
-}
+        } else {
+            problem
+        }
     })?;
     let raw = query.flag("siblings")?;
     let is_explain = query.flag("explain")?;
     if raw && is_explain {
         return Err(Problem::bad_request(
-            "siblings=true and explain=true do not go together: an explanation lists the siblings, \
-             and siblings=true gives their values",
+            "siblings=true and explain=true cannot be combined: an explanation lists the \
+             siblings, and siblings=true gives their values",
         ));
     }
     let mut quorum = QuorumOptions::from_query(&query, &target.table.definition)?;
@@ -489,7 +489,7 @@ fn to_http_response(
 }
 
 pub(super) fn not_found() -> Problem {
-    Problem::not_found("the table holds no item of this key")
+    Problem::not_found("the table has no item with this key")
 }
 
 fn set_context_header(response: &mut Response<Body>, token: Option<HeaderValue>) {

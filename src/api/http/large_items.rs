@@ -79,10 +79,10 @@ impl LargeItemBudget {
             return Err(Problem::new(
                 ErrorCode::Overloaded,
                 format_args!(
-                    "this is about an item whose versions have {} MiB together, and this node has \
-                     room for few of that size at a time; nothing was done; try again after a \
-                     moment, at another node, or with a longer timeout_ms. A write that sends the \
-                     Kinfold-Context of a read replaces the versions that were read",
+                    "the item's siblings total {} MiB, and this node is at its concurrency limit \
+                     for large items; nothing was done; retry shortly, on another node, or with \
+                     a longer timeout_ms. A write that sends the Kinfold-Context of a read \
+                     replaces the siblings that were read",
                     size_bytes.div_ceil(1 << 20)
                 ),
             ));

@@ -291,8 +291,7 @@ impl Api {
         let overloaded_responses = [Method::GET, Method::PUT].map(|method| {
             let problem = Problem::new(
                 ErrorCode::Overloaded,
-                "this node has as much in hand as it can carry out; nothing was done; try again \
-                 after a moment, or at another node",
+                "this node is at capacity; nothing was done; retry shortly or on another node",
             );
             problem.for_method(&method).into_response()
         });
@@ -553,7 +552,7 @@ impl Api {
     fn log_overload(&self) {
         if self.overload_log_throttle.should_log(self.clock.now().monotonic_ms).is_some() {
             let refused = self.limiter.take_rejected() + self.background_limiter.take_rejected();
-            tracing::warn!(refused, "overloaded: requests were refused");
+            tracing::warn!(refused, "overloaded: requests were rejected");
         }
     }
 

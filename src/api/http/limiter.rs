@@ -156,8 +156,8 @@ impl ConcurrencyLimiter {
         };
         if in_flight >= self.max_requests {
             return Err(self.reject(
-                "this node carries out as many requests as it can; try again after a moment, or \
-                 at another node",
+                "this node is at its limit of concurrent requests; retry shortly or on another \
+                 node",
             ));
         }
         if self.in_flight_bytes.load(Ordering::Relaxed) >= MAX_IN_FLIGHT_BYTES {
@@ -178,8 +178,8 @@ impl ConcurrencyLimiter {
 
     fn reject_over_byte_limit(&self) -> Problem {
         self.reject(
-            "this node has as many bytes of values in hand as it can hold; nothing was done; try \
-             again after a moment, or at another node",
+            "this node is at its memory limit for in-flight values; nothing was done; retry \
+             shortly or on another node",
         )
     }
 
@@ -253,8 +253,8 @@ impl RequestPermit<'_> {
         };
         if timeout(MAX_ADMISSION_WAIT, waiting).await.is_err() {
             return Err(limiter.reject(
-                "this node carries out as many requests as it can; nothing was done; try again \
-                 after a moment, or at another node",
+                "this node is at its limit of concurrent requests; nothing was done; retry \
+                 shortly or on another node",
             ));
         }
         self.requests += additional;

@@ -38,6 +38,6 @@ pub(super) fn no_such_table_named(node: &Node, segment: &str) -> Problem {
     let name = path::truncate(&name);
     Problem::new(
         ErrorCode::NoSuchTable,
-        format_args!("there is no table {name:?}; GET /v1/tables shows those that there are"),
+        format_args!("there is no table {name:?}; GET /v1/tables lists all tables"),
     )
 }

@@ -134,13 +134,13 @@ pub fn check_sort_key(key: &[u8]) -> Result<(), Problem> {
 fn check_key(key: &[u8], key_kind: &str, max_bytes: usize) -> Result<(), Problem> {
     if key.is_empty() {
         return Err(Problem::bad_request(format_args!(
-            "the {key_kind} is empty; it has 1..={max_bytes} bytes, and {SLASH_HINT}"
+            "the {key_kind} is empty; expected 1..={max_bytes} bytes, and {SLASH_HINT}"
         )));
     }
     if key.len() > max_bytes {
         return Err(Problem::new(
             ErrorCode::TooLarge,
-            format_args!("the {key_kind} has {} bytes; at most {max_bytes} are taken", key.len()),
+            format_args!("the {key_kind} has {} bytes; at most {max_bytes} are allowed", key.len()),
         ));
     }
     Ok(())

@@ -101,41 +101,37 @@ impl ErrorCode {
     pub fn status_code_title(self) -> (StatusCode, &'static str, &'static str) {
         use StatusCode as S;
         match self {
-            ErrorCode::BadRequest => (S::BAD_REQUEST, "bad_request", "The request is wrong"),
+            ErrorCode::BadRequest => (S::BAD_REQUEST, "bad_request", "Invalid request"),
             ErrorCode::InvalidContext => {
-                (S::BAD_REQUEST, "invalid_context", "The context token is not one for this item")
+                (S::BAD_REQUEST, "invalid_context", "Invalid context token for this item")
             }
             ErrorCode::InvalidQuorum => {
-                (S::BAD_REQUEST, "invalid_quorum", "The quorum cannot be had in this table")
+                (S::BAD_REQUEST, "invalid_quorum", "Invalid quorum for this table")
             }
-            ErrorCode::InvalidCursor => {
-                (S::BAD_REQUEST, "invalid_cursor", "The cursor is not one of this list")
-            }
-            ErrorCode::CursorExpired => {
-                (S::GONE, "cursor_expired", "What follows the cursor is not kept any more")
-            }
+            ErrorCode::InvalidCursor => (S::BAD_REQUEST, "invalid_cursor", "Invalid cursor"),
+            ErrorCode::CursorExpired => (S::GONE, "cursor_expired", "The cursor is too old"),
             ErrorCode::NoSuchIndex => {
                 (S::NOT_FOUND, "no_such_index", "The table has no such index")
             }
             ErrorCode::IndexBuilding => {
-                (S::SERVICE_UNAVAILABLE, "index_building", "The index is not complete yet")
+                (S::SERVICE_UNAVAILABLE, "index_building", "The index is still being built")
             }
             ErrorCode::ChangeFeedDisabled => {
-                (S::CONFLICT, "no_changes_kept", "The table does not keep which items changed")
+                (S::CONFLICT, "no_changes_kept", "The table has no change feed")
             }
             ErrorCode::BadOperation => {
-                (S::BAD_REQUEST, "bad_operation", "The reconciler refuses the operation")
+                (S::BAD_REQUEST, "bad_operation", "The reconciler rejected the operation")
             }
-            ErrorCode::Unauthenticated => (S::UNAUTHORIZED, "unauthenticated", "A key is needed"),
+            ErrorCode::Unauthenticated => {
+                (S::UNAUTHORIZED, "unauthenticated", "Authentication required")
+            }
             ErrorCode::AccessKeyExpired => (S::UNAUTHORIZED, "expired", "The key has expired"),
             ErrorCode::AccessKeyRevoked => (S::UNAUTHORIZED, "revoked", "The key was revoked"),
-            ErrorCode::Forbidden => (S::FORBIDDEN, "forbidden", "The key does not allow this"),
+            ErrorCode::Forbidden => (S::FORBIDDEN, "forbidden", "Permission denied"),
             ErrorCode::CrossSite => {
-                (S::FORBIDDEN, "cross_site", "A page of another site sent the request")
+                (S::FORBIDDEN, "cross_site", "Cross-origin request not allowed")
             }
-            ErrorCode::WrongHost => {
-                (S::MISDIRECTED_REQUEST, "wrong_host", "The node is not called this")
-            }
+            ErrorCode::WrongHost => (S::MISDIRECTED_REQUEST, "wrong_host", "Host not allowed"),
             ErrorCode::NotFound => (S::NOT_FOUND, "not_found", "Nothing is here"),
             ErrorCode::NoSuchPath => (S::NOT_FOUND, "no_such_path", "No resource has this path"),
             ErrorCode::NoSuchTable => (S::NOT_FOUND, "no_such_table", "No such table"),
@@ -143,11 +139,9 @@ impl ErrorCode {
                 (S::NOT_FOUND, "no_such_reconciler", "No such reconciler")
             }
             ErrorCode::NoSuchMember => (S::NOT_FOUND, "no_such_member", "No such member"),
-            ErrorCode::MethodNotAllowed => (
-                S::METHOD_NOT_ALLOWED,
-                "method_not_allowed",
-                "The method does not go with this path",
-            ),
+            ErrorCode::MethodNotAllowed => {
+                (S::METHOD_NOT_ALLOWED, "method_not_allowed", "Method not allowed")
+            }
             ErrorCode::OperationsOnly => {
                 (S::METHOD_NOT_ALLOWED, "operations_only", "The table takes operations, not values")
             }
@@ -155,14 +149,12 @@ impl ErrorCode {
                 (S::NOT_ACCEPTABLE, "not_acceptable", "No acceptable representation")
             }
             ErrorCode::RequestTimeout => {
-                (S::REQUEST_TIMEOUT, "request_timeout", "The request's body did not come in time")
+                (S::REQUEST_TIMEOUT, "request_timeout", "Timed out reading the request body")
             }
             ErrorCode::TooManySiblings => (S::CONFLICT, "too_many_siblings", "Too many siblings"),
-            ErrorCode::IdempotencyRecordExpired => (
-                S::CONFLICT,
-                "outcome_forgotten",
-                "Nobody knows any more what became of the request",
-            ),
+            ErrorCode::IdempotencyRecordExpired => {
+                (S::CONFLICT, "outcome_forgotten", "The outcome of the request is no longer known")
+            }
             ErrorCode::OperationRejected => {
                 (S::CONFLICT, "operation_refused", "The item's state does not allow the operation")
             }
@@ -175,75 +167,73 @@ impl ErrorCode {
                 (S::CONFLICT, "batch_incomplete", "Some requests of the batch failed")
             }
             ErrorCode::NotStrict => {
-                (S::BAD_REQUEST, "not_strict", "Transactions are for strict tables")
+                (S::BAD_REQUEST, "not_strict", "Transactions require strict tables")
             }
-            ErrorCode::TransactionRejected => (
-                S::CONFLICT,
-                "transaction_refused",
-                "Something stood in the way of the transaction",
-            ),
+            ErrorCode::TransactionRejected => {
+                (S::CONFLICT, "transaction_refused", "The transaction was aborted")
+            }
             ErrorCode::Aborted => {
-                (S::FAILED_DEPENDENCY, "not_done", "Another part of the transaction was refused")
+                (S::FAILED_DEPENDENCY, "not_done", "Another part of the transaction was rejected")
             }
             ErrorCode::TransactionContention => {
-                (S::SERVICE_UNAVAILABLE, "busy", "Other transactions use the items")
+                (S::SERVICE_UNAVAILABLE, "busy", "Conflict with other transactions")
             }
             ErrorCode::MemberIsUp => (S::CONFLICT, "member_is_up", "The member is up"),
             ErrorCode::LastMember => {
-                (S::CONFLICT, "last_member", "Nobody could take over the node's data")
+                (S::CONFLICT, "last_member", "No node can take over this node's data")
             }
             ErrorCode::ReconcilerInUse => {
-                (S::CONFLICT, "reconciler_in_use", "Tables use the reconciler")
+                (S::CONFLICT, "reconciler_in_use", "The reconciler is in use")
             }
             ErrorCode::NeedsConfirm => {
-                (S::CONFLICT, "needs_confirm", "Clients would not get what they get now")
+                (S::CONFLICT, "needs_confirm", "The change would alter read results")
             }
             ErrorCode::BuiltIn => (S::CONFLICT, "built_in", "The reconciler is built in"),
             ErrorCode::NoEarlierVersion => {
-                (S::CONFLICT, "no_earlier_version", "There is nothing to go back to")
+                (S::CONFLICT, "no_earlier_version", "No previous version to roll back to")
             }
             ErrorCode::NodesTooOld => {
-                (S::CONFLICT, "nodes_too_old", "Nodes of an older release do not know this")
+                (S::CONFLICT, "nodes_too_old", "Not supported by nodes on an older release")
             }
             ErrorCode::NoSuchAccessKey => (S::NOT_FOUND, "no_such_key", "No such key"),
             ErrorCode::TooManyAccessKeys => {
                 (S::CONFLICT, "too_many_keys", "There are too many keys")
             }
-            ErrorCode::AccessKeyExists => (S::CONFLICT, "key_exists", "There is or was such a key"),
-            ErrorCode::PreconditionFailed => (
-                S::PRECONDITION_FAILED,
-                "precondition_failed",
-                "The item is not as the request wants it",
-            ),
+            ErrorCode::AccessKeyExists => {
+                (S::CONFLICT, "key_exists", "The access key already exists or was revoked")
+            }
+            ErrorCode::PreconditionFailed => {
+                (S::PRECONDITION_FAILED, "precondition_failed", "Precondition failed")
+            }
             ErrorCode::TooLarge => (S::PAYLOAD_TOO_LARGE, "too_large", "Too large"),
             ErrorCode::ResponseTooLarge => (
                 S::PAYLOAD_TOO_LARGE,
                 "answer_too_large",
-                "The item does not fit into the batch's answer",
+                "The item exceeds the batch response limit",
             ),
             ErrorCode::UnsupportedMediaType => {
                 (S::UNSUPPORTED_MEDIA_TYPE, "unsupported_media_type", "Unsupported media type")
             }
             ErrorCode::InvalidTable => {
-                (S::UNPROCESSABLE_ENTITY, "invalid_table", "The table's definition is refused")
+                (S::UNPROCESSABLE_ENTITY, "invalid_table", "Invalid table definition")
             }
             ErrorCode::InvalidModule => {
-                (S::UNPROCESSABLE_ENTITY, "invalid_module", "The module is refused")
+                (S::UNPROCESSABLE_ENTITY, "invalid_module", "The module was rejected")
             }
             ErrorCode::LawViolated => {
-                (S::UNPROCESSABLE_ENTITY, "law_violated", "The module breaks a law of folding")
+                (S::UNPROCESSABLE_ENTITY, "law_violated", "The module violates a merge law")
             }
             ErrorCode::IdempotencyKeyReused => (
                 S::UNPROCESSABLE_ENTITY,
                 "idempotency_key_reused",
-                "The key came with another request before",
+                "The idempotency key was used for a different request",
             ),
             ErrorCode::ValueRejected => (
                 S::UNPROCESSABLE_ENTITY,
                 "value_refused",
-                "The table's reconciler or one of its indexes refuses the value",
+                "The table's reconciler or one of its indexes rejected the value",
             ),
-            ErrorCode::Throttled => (S::TOO_MANY_REQUESTS, "throttled", "The rate is spent"),
+            ErrorCode::Throttled => (S::TOO_MANY_REQUESTS, "throttled", "Rate limit exceeded"),
             ErrorCode::ReconcileFailed => {
                 (S::INTERNAL_SERVER_ERROR, "reconcile_failed", "The reconciler failed")
             }
@@ -251,19 +241,19 @@ impl ErrorCode {
                 (S::INTERNAL_SERVER_ERROR, "storage_failed", "The store failed")
             }
             ErrorCode::QuorumUnmet => {
-                (S::SERVICE_UNAVAILABLE, "quorum_unmet", "Too few replicas answered")
+                (S::SERVICE_UNAVAILABLE, "quorum_unmet", "Too few replicas responded")
             }
             ErrorCode::WriteOutcomeUnknown => (
                 S::GATEWAY_TIMEOUT,
                 "quorum_unmet",
-                "Too few replicas answered, and the write may be stored",
+                "Too few replicas responded, and the write may be stored",
             ),
             ErrorCode::Overloaded => {
                 (S::SERVICE_UNAVAILABLE, "overloaded", "The node is overloaded")
             }
             ErrorCode::NotReady => (S::SERVICE_UNAVAILABLE, "not_ready", "The node is not ready"),
             ErrorCode::TableMoved => {
-                (S::SERVICE_UNAVAILABLE, "moved", "Another table has taken this one's place")
+                (S::SERVICE_UNAVAILABLE, "moved", "The table was replaced by another table")
             }
             ErrorCode::Quarantined => {
                 (S::SERVICE_UNAVAILABLE, "quarantined", "The reconciler is quarantined")

@@ -73,7 +73,7 @@ impl Query {
         };
         parse_u64(text).filter(|ms| (1..=MAX_TIMEOUT_MS).contains(ms)).ok_or_else(|| {
             Problem::bad_request(format_args!(
-                "timeout_ms is {:?}; it is 1..={MAX_TIMEOUT_MS}",
+                "timeout_ms is {:?}; expected 1..={MAX_TIMEOUT_MS}",
                 path::truncate(text)
             ))
         })
@@ -85,7 +85,7 @@ impl Query {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
             Some(other) => Err(Problem::bad_request(format_args!(
-                "{name} is {:?}; it is true or false",
+                "{name} is {:?}; expected true or false",
                 path::truncate(other)
             ))),
         }
@@ -143,7 +143,7 @@ impl QuorumOptions {
                 Problem::new(
                     ErrorCode::InvalidQuorum,
                     format_args!(
-                        "{name} is {:?}; in this table it is 1..={n}, quorum or all",
+                        "{name} is {:?}; in this table it must be 1..={n}, quorum or all",
                         path::truncate(text)
                     ),
                 )
@@ -156,7 +156,10 @@ impl QuorumOptions {
             Some(other) => {
                 return Err(Problem::new(
                     ErrorCode::InvalidQuorum,
-                    format_args!("quorum is {:?}; it is sloppy or strict", path::truncate(other)),
+                    format_args!(
+                        "quorum is {:?}; expected sloppy or strict",
+                        path::truncate(other)
+                    ),
                 ));
             }
         };

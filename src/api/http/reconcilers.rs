@@ -60,7 +60,7 @@ pub(super) fn law_check_to_json(lawfulness: &LawCheckResult) -> Value {
             "verdict": "unlawful",
             "law": law.as_ref(),
             "counterexample": counterexample.as_ref(),
-            "text": "admitted though it breaks a law; never folded eagerly",
+            "text": "accepted despite a law violation; never merged eagerly",
         }),
     }
 }
@@ -237,7 +237,7 @@ fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult
             let bytes = node.module_bytes(digest).ok_or_else(|| {
                 Problem::new(
                     ErrorCode::NotReady,
-                    "this node is still fetching the module; ask again, or ask another node",
+                    "this node is still fetching the module; retry, or use another node",
                 )
             })?;
             let mut response = Response::new(Full::new(bytes));
@@ -264,7 +264,7 @@ fn allows_law_violations(query: &Query) -> Result<bool, Problem> {
         None => Ok(false),
         Some("unlawful") => Ok(true),
         Some(other) => Err(Problem::bad_request(format_args!(
-            "accept is {:?}; it is unlawful, or left out",
+            "accept is {:?}; the only valid value is unlawful",
             path::truncate(other)
         ))),
     }
@@ -281,7 +281,7 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
     })?;
     if name == table_spec::NO_RECONCILER {
         return Err(invalid(&format_args!(
-            "{name:?} is how a table says that it has no reconciler"
+            "{name:?} is reserved for tables that have no reconciler"
         )));
     }
     let catalog = node.catalog();

@@ -201,7 +201,7 @@ pub async fn handle_scan(
 
 /// Returns true if the client accepts an NDJSON stream in preference to one JSON page.
 pub fn wants_stream(parts: &Parts) -> Result<bool, Problem> {
-    let advice = "a list is sent as application/json page by page, or as application/x-ndjson";
+    let advice = "a scan is sent as application/json page by page, or as application/x-ndjson";
     pagination::wants_stream(parts, advice)
 }
 
@@ -305,7 +305,7 @@ impl Scan {
         let (keys_only, raw) = (query.flag("keys_only")?, query.flag("siblings")?);
         if keys_only && raw {
             return Err(Problem::bad_request(
-                "keys_only=true and siblings=true do not go together: one leaves values out, the \
+                "keys_only=true and siblings=true cannot be combined: one leaves values out, the \
                  other gives all of them",
             ));
         }
@@ -458,8 +458,8 @@ pub fn parse_segment(query: &Query, partitions: u32) -> Result<(u64, u64), Probl
         })
         .ok_or_else(|| {
             Problem::bad_request(format_args!(
-                "segment is {:?}; it is the second of eight as 2/8, and there are {partitions} at \
-                 most",
+                "segment is {:?}; write 2/8 for the second of eight segments, with {partitions} \
+                 at most",
                 path::truncate(text)
             ))
         })
@@ -475,8 +475,8 @@ fn parse_limit(query: &Query, is_streaming: bool) -> Result<(u32, Option<u64>), 
     let limit =
         parse_u64(text).filter(|limit| (1..=max_limit).contains(limit)).ok_or_else(|| {
             Problem::bad_request(format_args!(
-                "limit is {:?}; a page holds 1..={MAX_LIMIT} items. The cursor leads on, and \
-                 Accept: {NDJSON} gives any number",
+                "limit is {:?}; a page holds 1..={MAX_LIMIT} items. Use the cursor for the next \
+                 page; Accept: {NDJSON} streams any number",
                 path::truncate(text)
             ))
         })?;

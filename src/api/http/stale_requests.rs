@@ -21,8 +21,8 @@ impl Api {
         self.metrics.request_rejected(kind, "not_ready");
         let problem = Problem::new(
             ErrorCode::NotReady,
-            "the request waited in this node, which stood still for a while; nothing was done; send \
-             it again if you still want it",
+            "the request was queued while this node was paused; nothing was done; retry if it is \
+             still needed",
         );
         let mut response = problem.for_method(&method).into_response();
         response.headers_mut().insert(headers::REQUEST_ID, id);

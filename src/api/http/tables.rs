@@ -324,8 +324,8 @@ fn strip_redundant_n(node: &Node, body: &mut Map<String, Value>) -> Result<(), P
         None | Some(Value::Null) => Ok(()),
         Some(n) if n == json!(current) => Ok(()),
         Some(n) => Err(invalid_table(format_args!(
-            "n: {n} means nothing in a strict table, which has as many copies as the cluster has \
-             replicas, or nodes if there are fewer, and that is {current} now; leave it out"
+            "n: {n} has no effect in a strict table, which uses the cluster's replica count (or \
+             its node count, if lower): {current} now; leave it out"
         ))),
     }
 }
@@ -344,8 +344,8 @@ fn reset_settings_warning(
         .collect();
     (!reset_keys.is_empty()).then(|| {
         format!(
-            "a PUT names all settings, and these went back to their defaults: {}; a PATCH leaves \
-             alone what it does not name",
+            "a PUT replaces all settings, and these were reset to their defaults: {}; a PATCH \
+             keeps omitted settings",
             reset_keys.join(", ")
         )
     })
@@ -359,8 +359,8 @@ pub async fn acquire(node: &Node, timeout_ms: u64) -> Result<OwnedMutexGuard<()>
     acquire.await.map_err(|_| {
         Problem::new(
             ErrorCode::Overloaded,
-            "other changes of tables are under way on this node, and nothing was changed; try \
-             again, or ask another node",
+            "other table changes are in progress on this node; nothing was changed; try again, \
+             or use another node",
         )
     })
 }
@@ -409,15 +409,15 @@ async fn check_impact_on_items(
     if becomes_unreadable && !is_confirmed {
         let (from, to) = (reconciler(before), reconciler(definition));
         let detail = format!(
-            "the items of {name} are stored as {from} keeps them, and could not be read with \
-             {to}; nothing was changed. To change other settings only, PATCH them; to do this all \
-             the same, add ?confirm={name}"
+            "the items of {name} are stored in the format of {from}, and could not be read with \
+             {to}; nothing was changed. To change other settings only, PATCH them; to proceed \
+             anyway, add ?confirm={name}"
         );
         return Err(Problem::new(ErrorCode::NeedsConfirm, detail));
     }
     Ok((before.n != definition.n).then(|| {
         format!(
-            "n goes from {} to {} while the table holds items: until their copies have moved, \
+            "n goes from {} to {} while the table holds items: until their replicas have moved, \
              some seconds for a small table, reads may miss items",
             before.n, definition.n
         )
@@ -436,14 +436,14 @@ fn validate_definition(
     }
     if existing.is_some_and(|existing| existing.definition.schema != definition.schema) {
         return Err(invalid_table(
-            "schema: only the DynamoDB API changes it, by UpdateTable; PATCH changes only what it \
-             names, and leaves this as it is",
+            "schema: only the DynamoDB API changes it, by UpdateTable; use PATCH to change other \
+             settings",
         ));
     }
     if existing.is_some_and(|existing| existing.definition.sort_keys != definition.sort_keys) {
         return Err(invalid_table(
-            "sort_keys is fixed when a table is made: the items that are there would lose \
-             their names; PATCH changes only what it names, and leaves this as it is",
+            "sort_keys is fixed when a table is created, because existing item keys depend on \
+             it; use PATCH to change other settings",
         ));
     }
     if let Some(existing) = existing
@@ -452,7 +452,7 @@ fn validate_definition(
         return Err(invalid_table(TableSpecError::immutable_consistency(&existing.definition)));
     }
     if existing.is_some_and(|existing| definition.moved_to.as_ref() == Some(&existing.name)) {
-        return Err(invalid_table("moved_to: a table cannot take its own place"));
+        return Err(invalid_table("moved_to: a table cannot replace itself"));
     }
     let catalog = node.catalog();
     let Some(reconciler) = &definition.reconciler else {
@@ -460,7 +460,8 @@ fn validate_definition(
     };
     let registered = catalog.reconciler(reconciler).ok_or_else(|| {
         invalid_table(format_args!(
-            "reconciler is {reconciler:?}, which nobody uploaded; GET /v1/reconcilers lists them"
+            "reconciler is {reconciler:?}, which has not been uploaded; GET /v1/reconcilers \
+             lists them"
         ))
     })?;
     let digest = definition.reconciler_digest.unwrap_or(registered.current);
@@ -496,16 +497,16 @@ fn definition_warnings(node: &Node, definition: &TableDefinition) -> Vec<String>
     }
     if definition.reads_need_all_replicas() && members > 1 {
         warnings.push(format!(
-            "reads need all {n} copies of an item: while a node restarts, those of which it has one \
-             are answered 503; with n = 3, or r = 1 and w = {n}, they are not"
+            "reads need all {n} replicas of an item: while a node restarts, reads of its items \
+             fail with 503; with n = 3, or r = 1 and w = {n}, they succeed"
         ));
     }
     for (operation, key, size) in [("writes", "w", definition.w), ("reads", "r", definition.r)] {
         let needed = size.resolve(n).unwrap_or(n);
         if needed as usize > members {
             warnings.push(format!(
-                "{key} needs {needed} nodes and there is {members}: {operation} are refused until more \
-                 join; a table for a single node has n = 1"
+                "{key} needs {needed} nodes and there is {members}: {operation} are rejected \
+                 until more join; a table for a single node has n = 1"
             ));
         }
     }
@@ -518,12 +519,12 @@ fn strict_table_warnings(node: &Node) -> Vec<String> {
     let warning = match replica_count {
         _ if replica_count >= target_count => return Vec::new(),
         2 => {
-            "the cluster has two nodes, and strict tables need both of them: while one is away, none \
-             can be used, until a third one joins"
+            "the cluster has two nodes, and strict tables need both of them: while one is down, \
+             none can be used, until a third one joins"
         }
         _ => {
-            "the cluster has fewer nodes than replicas, so items have fewer copies until more nodes \
-             join"
+            "the cluster has fewer nodes than replicas, so items are under-replicated until more \
+             nodes join"
         }
     };
     vec![warning.to_owned()]

@@ -160,8 +160,8 @@ fn validate_transaction(entries: &[ValidatedEntry]) -> Result<(), Problem> {
     let is_get = |entry: &ValidatedEntry| entry.kind == EntryKind::Get;
     if entries.iter().any(is_get) && !entries.iter().all(is_get) {
         Err(Problem::bad_request(
-            "a transaction either reads or writes: send its gets alone, and have the writes say \
-             with if_match or check what they rely on",
+            "a transaction either reads or writes: send its gets alone, and guard the writes \
+             with if_match or check",
         ))
     } else {
         Ok(())
@@ -255,8 +255,8 @@ fn to_http_response(
             return Err(Problem::new(
                 ErrorCode::ResponseTooLarge,
                 format_args!(
-                    "a transaction is answered with {MAX_RESPONSE_BYTES} bytes at most, and these \
-                     items would pass them; ask for fewer"
+                    "these items exceed the transaction response limit of {MAX_RESPONSE_BYTES} \
+                     bytes; request fewer"
                 ),
             ));
         }
@@ -265,8 +265,8 @@ fn to_http_response(
     if !committed {
         let problem = Problem::new(
             ErrorCode::TransactionRejected,
-            "nothing was changed; of the answers, those with another status than 424 say what stood \
-             in the way: read these items, and decide anew",
+            "nothing was changed; the responses with a status other than 424 give the cause: \
+             read those items again, then retry",
         );
         return Ok(problem.for_method(&Method::POST).into_response_with(&text));
     }

@@ -31,11 +31,9 @@ pub fn ensure_not_restoring(table: &Table) -> Result<(), Problem> {
         .strip_prefix(COPY_SOURCE_PREFIX)
         .and_then(|restore_id| restore_id.split_once(','));
     let detail = match source_table {
-        None => {
-            "the table is being restored, and can be used when that is done; if it broke off, the \
-                 same `kinfold restore` goes on"
-                .to_owned()
-        }
+        None => "the table is being restored, and can be used when that is done; if it was \
+             interrupted, run the same `kinfold restore` to resume"
+            .to_owned(),
         Some((source_table, _)) => format!(
             "the table is being filled from {source_table}, and can be used after `kinfold table copy {source_table} \
              {} --consistency strict --switch`",
@@ -71,8 +69,8 @@ pub fn ensure_not_replaced(node: &Node, table: &Table) -> Result<(), Problem> {
         Some(successor) => Err(Problem::new(
             ErrorCode::WriteOutcomeUnknown,
             format_args!(
-                "the table {successor} took the place of {} while this was written, and may lack it: read \
-                 the item there before you send it again",
+                "the table {successor} replaced {} during this write, and may lack it: read the \
+                 item there before you retry",
                 table.name
             ),
         )
@@ -82,7 +80,7 @@ pub fn ensure_not_replaced(node: &Node, table: &Table) -> Result<(), Problem> {
 
 fn moved_error(table: &Table, successor: &str) -> Problem {
     let detail = format!(
-        "{} takes no more writes, since the table {successor} has taken its place: send this there",
+        "{} is read-only because the table {successor} has replaced it: send writes there",
         table.name
     );
     Problem::new(ErrorCode::TableMoved, detail).with_field("moved_to", successor.into())
@@ -121,7 +119,7 @@ pub fn ensure_accepts_operations(table: &Table) -> Result<(), Problem> {
         }
         return Err(Problem::method_not_allowed(
             "",
-            "the table's reconciler is no data type, so it takes no operations; PUT the value",
+            "the table's reconciler is not a data type, so it takes no operations; PUT the value",
         ));
     }
     Ok(())

@@ -56,65 +56,65 @@ macro_rules! counters {
 counters! {
     Shown {
         Counter quorum_met, "kinfold_quorums" { "outcome": "met" },
-            "Quorums asked for, by outcome";
+            "Quorum requests, by outcome";
         Counter quorum_unmet, "kinfold_quorums" { "outcome": "unmet" },
-            "Quorums asked for, by outcome";
+            "Quorum requests, by outcome";
         Counter read_merges, "kinfold_folds" { "for": "read" },
-            "Folds asked for, by what for";
+            "Merges requested, by purpose";
         Counter write_merges, "kinfold_folds" { "for": "write" },
-            "Folds asked for, by what for";
+            "Merges requested, by purpose";
         Counter failed_merges, "kinfold_fold_failures",
-            "Folds that a module, its absence or a full queue made fail";
+            "Merges that failed because of a module error, a missing module or a full queue";
         Counter cas_conflicts, "kinfold_swap_conflicts",
-            "Folds and operations made again because their item changed meanwhile";
+            "Merges and operations retried because their item changed concurrently";
         Counter forwarded, "kinfold_forwarded",
-            "Requests handed to a coordinator";
+            "Requests forwarded to a coordinator";
         Counter hedged, "kinfold_hedges",
             "Requests that found a replica slow";
         Counter read_repairs, "kinfold_read_repairs",
-            "Replicas that were sent the join after a read";
+            "Read repairs sent to replicas";
         Counter hints_stored, "kinfold_hints_stored",
-            "Writes held here for a primary";
+            "Hints stored on this node for a primary";
         Counter hints_delivered, "kinfold_hints_delivered",
-            "Held writes that their primary has stored";
+            "Hints delivered to their primary";
         Gauge hints_waiting_s, "kinfold_hints_waiting_seconds",
-            "For how long this node has held writes for others without a break";
+            "How long this node has continuously held hints";
         Gauge anti_entropy_age_s, "kinfold_exchange_age_seconds",
-            "How long ago this node last compared partitions with another owner";
+            "Time since this node's last anti-entropy exchange";
         Gauge hints_held, "kinfold_hints_held",
-            "Writes held now, about";
+            "Approximate number of hints currently stored";
         Counter store_failures, "kinfold_store_failures",
             "Store requests that failed";
         Counter roots_compared, "kinfold_exchange_roots",
-            "Partitions compared with another owner's";
+            "Partitions compared by anti-entropy";
         Counter trees_differing, "kinfold_exchange_differing",
-            "Of those, partitions that differed";
+            "Partitions in which anti-entropy found differences";
         Counter rows_received, "kinfold_exchange_rows" { "direction": "received" },
-            "Rows that exchange, transfers and strays brought here or took from here";
+            "Rows sent or received by anti-entropy, transfers and handoff of misplaced rows";
         Counter rows_sent, "kinfold_exchange_rows" { "direction": "given" },
-            "Rows that exchange, transfers and strays brought here or took from here";
+            "Rows sent or received by anti-entropy, transfers and handoff of misplaced rows";
         Counter sessions_failed, "kinfold_exchange_failures",
-            "Exchanges with a peer that did not end well, and are made again";
+            "Anti-entropy exchanges that failed and will be retried";
         Counter partitions_scrubbed, "kinfold_partitions_derived",
-            "Partitions whose rows were read whole to check them";
+            "Partitions fully scanned to verify their rows";
         Counter trees_corrected, "kinfold_trees_corrected",
-            "Of those, partitions whose rows were not as the writes had left them";
+            "Scanned partitions whose rows failed verification";
         Counter rows_unrecoverable, "kinfold_rows_given_up",
-            "Damaged rows that no other owner had either, forgotten";
+            "Corrupt rows deleted because no other replica had them";
         Counter misplaced_rows_moved, "kinfold_strays_moved",
-            "Rows handed over to their owners and forgotten here";
+            "Misplaced rows handed off to their primaries and deleted locally";
         Counter tombstones_purged, "kinfold_tombstones_reaped",
-            "Deletions forgotten, since nothing can contradict them any more";
+            "Tombstones purged";
         Counter expired_removed, "kinfold_expired_items_removed",
-            "Expired items that this node had removed by their owners";
+            "Expired items purged at this node's request";
         Gauge expiry_backlog, "kinfold_expired_items_waiting",
-            "Expired items that nobody sees any more and this node is to remove";
+            "Expired items waiting to be purged by this node";
         Gauge expiry_lag_s, "kinfold_expired_items_behind_seconds",
-            "How long ago the first of the waiting items expired";
+            "Time since the oldest unpurged item expired";
         Gauge groups_without_leader, "kinfold_groups_without_leader",
-            "Partitions of strict tables that this node holds and nobody can use";
+            "Unavailable partitions of strict tables on this node";
         Counter strict_rows_differing, "kinfold_strict_rows_differing",
-            "Rows of strict tables that another node was found to have differently, or not at all";
+            "Rows of strict tables that differed or were missing on another replica";
         Gauge requests_in_flight, "kinfold_coordinated_in_flight",
             "Requests that this node coordinates now";
     }

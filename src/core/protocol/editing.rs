@@ -68,8 +68,8 @@ impl DocumentEdit {
             self.client_context.max_counter(actor) < seen.max_counter()
         }) {
             return Err(Rejection::BadOperation(
-                "the Kinfold-Context is missing, or older than what the item remembers (max_actors): \
-                 read the item again, and change what you get"
+                "the Kinfold-Context is missing, or older than the item's retained causal \
+                 context (max_actors): read the item again, and reapply the edit"
                     .to_owned(),
             ));
         }
@@ -79,8 +79,8 @@ impl DocumentEdit {
         };
         if node_entries(&self.client_context).any(is_missing) {
             return Err(Rejection::NotReady(
-                "the nodes that answered do not have the version that the Kinfold-Context names: send \
-                 this again in a moment, or read the item again, and change what you get"
+                "the nodes that responded do not have the version that the Kinfold-Context \
+                 names: retry shortly, or read the item again, and reapply the edit"
                     .to_owned(),
             ));
         }

@@ -411,7 +411,7 @@ pub struct LeafChange {
 pub enum StoreError {
     #[error("the store's queue is full; try again shortly")]
     Overloaded,
-    #[error("the disk is full; reads go on, writes resume when there is room")]
+    #[error("the disk is full; reads continue, writes resume when space is available")]
     Full,
     #[error("a stored row fails its checksum: {0}")]
     Corrupt(String),

@@ -231,10 +231,10 @@ pub struct ValueResponse {
 /// The reason why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum Rejection {
-    #[error("no table has this name; PUT /v1/tables/{{table}} makes one")]
+    #[error("no table has this name; PUT /v1/tables/{{table}} creates one")]
     NoSuchTable,
     #[error(
-        "{got} of the {needed} replicas needed answered in time{}",
+        "{got} of the {needed} replicas needed responded in time{}",
         if *.may_be_stored { "; the write may still be stored, so read before writing it again" } else { "" }
     )]
     QuorumUnmet { needed: u32, got: u32, may_be_stored: bool },
@@ -248,36 +248,36 @@ pub enum Rejection {
         MAX_SIBLING_SET_BYTES >> 20
     )]
     TooManySiblings { siblings: u32 },
-    #[error("the reconciler refuses the operation: {0}")]
+    #[error("the reconciler rejected the operation: {0}")]
     BadOperation(String),
-    #[error("the reconciler could not fold the item, and nothing was written: {0}")]
+    #[error("the reconciler could not merge the item, and nothing was written: {0}")]
     ReconcileFailed(String),
     #[error("{0}")]
     Storage(StoreError),
     #[error("the reconciler is quarantined on this node, and nothing was written: {0}")]
     Quarantined(String),
     /// The module rejected the value. Never sent to release 0.1, which has no value validation.
-    #[error("the table's reconciler refuses the value, and nothing was written: {0}")]
+    #[error("the table's reconciler rejected the value, and nothing was written: {0}")]
     ValueRejected(String),
     /// The idempotency key was used for a different request. Never sent to release 0.1, which has
     /// no such keys.
     #[error(
-        "this Idempotency-Key came with another request for the item before, and nothing was \
-         written; take a new key for each write, and the old one only to send it again"
+        "this Idempotency-Key was already used for a different request on the item, and nothing \
+         was written; use a new key for each write, and reuse it only for retries"
     )]
     KeyReused,
     /// The changes after the cursor are no longer retained. Never sent to release 0.1, which has no
     /// change feed.
     #[error(
-        "what follows the cursor is not kept any more; take a fresh cursor by a request without \
-         one, list the table, then follow from that cursor"
+        "cursor is too old: the changes after it are no longer retained; get a fresh cursor with \
+         a request that has none, scan the table, then resume from that cursor"
     )]
     CursorExpired,
     /// The read met its quorum, but the merge timed out. Returned only to local clients, so release
     /// 0.2 never has to decode it.
     #[error(
-        "the replicas answered, but the table's reconciler is still folding the item's siblings; try \
-         again in a moment, or give the request more time with timeout_ms"
+        "the replicas responded, but the table's reconciler is still merging the item's \
+         siblings; try again in a moment, or give the request more time with timeout_ms"
     )]
     MergeTimedOut,
 }

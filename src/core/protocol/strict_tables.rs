@@ -243,8 +243,9 @@ impl StrictTables {
             unresponsive_seeds.iter().map(ToString::to_string).collect();
         (!unresponsive_seeds.is_empty()).then(|| {
             format!(
-                "strict tables begin when all its seeds have answered, which may know older ones; \
-                 start {}, or take them from its `seeds` and restart it",
+                "strict tables are bootstrapped only after all seeds respond, because a seed may \
+                 already have some; start {}, or remove them from this node's `seeds` and \
+                 restart it",
                 unresponsive_seeds.join(" and ")
             )
         })
@@ -256,13 +257,13 @@ impl StrictTables {
         let rejection = match ready {
             Err(reason) => Some(reason),
             Ok(()) if self.is_outdated => Some(
-                "its data directory is an older copy, and it is about to get strict tables from the \
-                 others; ask another node"
+                "the node's data directory is an older copy, and it is about to get strict \
+                 tables from the others; use another node"
                     .to_owned(),
             ),
             Ok(()) if item.timeout_ms == 0 => Some(
-                "the request came when its time was over, or waited while the node stood still; \
-                 nothing was done, so send it again"
+                "the request arrived after its deadline, or was queued while the node was \
+                 paused; nothing was done, so retry it"
                     .to_owned(),
             ),
             Ok(()) => self.bootstrap_blocker(io),

@@ -230,8 +230,8 @@ fn evaluate_restore(
         return Err(Box::new(Evaluation::NeedsVersionBump(item.version)));
     } else if item.version >= current.next_version {
         let reason = format!(
-            "version {} of the backup is yet to come here: the clocks were behind when this cluster \
-             began to have strict tables; restore it into another cluster",
+            "version {} of the backup is ahead of this cluster's versions: the clocks were \
+             behind when this cluster bootstrapped strict tables; restore it into another cluster",
             item.version.0
         );
         let rejected = Response::Rejected(Rejection::NotReady(reason));

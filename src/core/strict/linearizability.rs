@@ -562,7 +562,7 @@ impl SearchState {
 
 impl fmt::Display for LinearizabilityViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "no order of these requests explains their answers:")?;
+        write!(f, "no order of these requests explains their responses:")?;
         self.operations.iter().try_for_each(|operation| write!(f, "\n  {operation}"))
     }
 }

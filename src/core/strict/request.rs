@@ -423,9 +423,9 @@ pub enum Response {
 pub enum Rejection {
     /// No quorum responded in time. If `may_have_applied` is set, the write may still be committed.
     #[error(
-        "no majority of the item's nodes answered in time{}",
+        "no majority of the item's nodes responded in time{}",
         if *.may_have_applied {
-            "; the write may still be stored, so send the same again with the same Idempotency-Key"
+            "; the write may still be stored, so retry with the same Idempotency-Key"
         } else {
             "; nothing was changed"
         }
@@ -434,14 +434,14 @@ pub enum Rejection {
     /// The request is older than the deduplication window, so it is unknown whether an earlier
     /// attempt was executed.
     #[error(
-        "this request was first sent too long ago, and its outcome is forgotten; nothing was done \
-         now: read the item to see what became of it"
+        "this request was first sent too long ago, and its outcome is no longer known; nothing \
+         was done now: read the item to check whether it was applied"
     )]
     DedupRecordExpired,
     /// The request id was already used for a different request.
     #[error(
-        "this Idempotency-Key came with another request for the item before, and nothing was \
-         written; take a new key for each write, and the old one only to send it again"
+        "this Idempotency-Key was already used for a different request on the item, and nothing \
+         was written; use a new key for each write, and reuse it only for retries"
     )]
     IdempotencyKeyReused,
     #[error("this node has more work than it can queue; try again after a moment")]
@@ -457,7 +457,7 @@ pub enum Rejection {
     #[error("the table's reconciler is not run, because it has failed too often: {0}")]
     Quarantined(String),
     /// The change feed cursor is too old: some changes after it are no longer retained.
-    #[error("the group has let go of some changes that follow this place")]
+    #[error("cursor is too old: the changes after it are no longer retained")]
     CursorExpired,
     /// Other transactions held write intents on the items until the request timed out.
     #[error("other transactions are using the same items; nothing was changed, so try again")]

@@ -44,7 +44,8 @@ pub enum LogFormat {
 #[derive(Debug, thiserror::Error)]
 pub enum LoggingError {
     #[error(
-        "{filter:?} is no log filter ({source}); write one like \"info\" or \"warn,kinfold=debug\""
+        "{filter:?} is not a valid log filter ({source}); write one like \"info\" or \
+         \"warn,kinfold=debug\""
     )]
     BadFilter { filter: String, source: tracing_subscriber::filter::ParseError },
     #[error("logging is already initialized")]
@@ -124,8 +125,8 @@ fn normalize_levels(filter: &str) -> String {
 pub fn filter_warning(filter: &str) -> Option<String> {
     let word = filter.split(',').find(|directive| normalize_directive(directive).is_err())?;
     Some(format!(
-        "log: {:?} is no level, and counts as info: there are error, warn, info, debug, trace and \
-         off",
+        "log: {:?} is not a log level, using info; the levels are error, warn, info, debug, \
+         trace and off",
         word.trim()
     ))
 }

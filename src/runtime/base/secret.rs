@@ -49,11 +49,12 @@ pub enum SecretError {
     )]
     InsecurePermissions { path: PathBuf, is_root_owned: bool },
     #[error(
-        "line {line} of the secret {} is not 32 bytes in base64; `kinfold access init` makes one",
+        "line {line} of the secret {} is not 32 bytes in base64; `kinfold access init` generates \
+         one",
         path.display()
     )]
     Malformed { path: PathBuf, line: usize },
-    #[error("the secret {} is empty; `kinfold access init` makes one", path.display())]
+    #[error("the secret {} is empty; `kinfold access init` generates one", path.display())]
     Empty { path: PathBuf },
     #[error("the secret {} has more than {MAX_SECRETS} lines; delete the oldest", path.display())]
     TooMany { path: PathBuf },

@@ -39,7 +39,7 @@ pub enum SignatureError {
          sender differ by as much"
     )]
     Expired,
-    #[error("the request was signed with another secret than this cluster's")]
+    #[error("the request was signed with a secret that is not this cluster's")]
     Mismatch,
 }
 

@@ -15,7 +15,7 @@ const UTF16_BE_BOM: &[u8] = b"\xfe\xff";
 pub enum TextError {
     #[error("the text is UTF-16 without a byte-order mark; save it as UTF-8")]
     Utf16WithoutBom,
-    #[error("the text is marked as UTF-16 and is none; save it as UTF-8")]
+    #[error("the text is marked as UTF-16 but is not valid UTF-16; save it as UTF-8")]
     Malformed,
 }
 

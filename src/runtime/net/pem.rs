@@ -32,7 +32,7 @@ impl PemError {
 pub fn read(path: &Path) -> Result<Vec<u8>, PemError> {
     let unreadable = |source| PemError::Unreadable { path: path.to_owned(), source };
     if std::fs::metadata(path).map_err(unreadable)?.len() > MAX_FILE_BYTES {
-        return Err(PemError::invalid(path, "it is too long for certificates"));
+        return Err(PemError::invalid(path, "the file is too large for a certificate file"));
     }
     let mut bytes = std::fs::read(path).map_err(unreadable)?;
     // A byte-order mark, which some editors write, would hide the first line.

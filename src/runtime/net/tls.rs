@@ -15,7 +15,7 @@ pub type ChannelBinding = [u8; 32];
 
 /// The host is neither a valid DNS name nor an IP address, so no certificate can match it.
 #[derive(Debug, thiserror::Error)]
-#[error("no certificate can be for this host; name it by a DNS name or an IP address")]
+#[error("invalid TLS server name; use a DNS name or an IP address")]
 pub struct InvalidHostName;
 
 /// Client-side TLS settings: the expected server name and the trusted CAs.

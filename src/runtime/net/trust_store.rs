@@ -51,8 +51,7 @@ impl TrustStore {
             if authorities.is_empty() {
                 let cause = native_certs.errors.first().map(|error| format!(": {error}"));
                 return Err(format!(
-                    "this system has no certificates of authorities{}; name a file of them in \
-                     SSL_CERT_FILE",
+                    "this system has no CA certificates{}; set SSL_CERT_FILE to a CA bundle",
                     cause.unwrap_or_default()
                 ));
             }
@@ -90,7 +89,7 @@ impl TrustStore {
         let chain = certificate.chain();
         let (leaf, intermediates) = chain.split_first()?;
         let Ok(name) = ServerName::try_from(host) else {
-            return Some(format!("{host} is no host that a certificate can name"));
+            return Some(format!("{host} is not a valid TLS server name"));
         };
         let verifier =
             WebPkiServerVerifier::builder_with_provider(roots, crypto_provider()).build();

@@ -215,7 +215,7 @@ impl Node {
             }
             Ok(outcome) => Ok(outcome?),
             Err(_) => {
-                let reason = "it is shutting down".to_owned();
+                let reason = "the node is shutting down".to_owned();
                 Err(AdminError::Rejected(Rejection::NotReady(reason)))
             }
         }
@@ -296,7 +296,7 @@ impl Node {
                 modules.inspect(&bytes, accept_unlawful)
             })?;
             if client.is_closed() {
-                return Err(ModuleError::Invalid("its sender has gone".to_owned()));
+                return Err(ModuleError::Invalid("the client disconnected".to_owned()));
             }
             modules.install(digest, &bytes)?;
             Ok(module)

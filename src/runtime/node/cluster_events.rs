@@ -65,7 +65,7 @@ fn describe_access_key(key: &AccessKey) -> String {
 fn describe_key_change(before: Option<&AccessKey>, after: Option<&AccessKey>) -> String {
     match (before, after) {
         (_, None) => "revoked".to_owned(),
-        (None, Some(after)) => format!("made as {}", describe_access_key(after)),
+        (None, Some(after)) => format!("created as {}", describe_access_key(after)),
         (Some(before), Some(after)) => {
             format!("{} → {}", describe_access_key(before), describe_access_key(after))
         }
@@ -81,8 +81,8 @@ fn describe_table_change(
         (None, Some(after)) => {
             let settings = table_changes::format_diff(&TableDefinition::default(), after);
             match settings.as_str() {
-                "" => "made".to_owned(),
-                settings => format!("made with {settings}"),
+                "" => "created".to_owned(),
+                settings => format!("created with {settings}"),
             }
         }
         (_, None) => "deleted".to_owned(),
@@ -117,7 +117,7 @@ fn diff_catalogs(before: &Catalog, after: &Catalog) -> Vec<String> {
             (old, new) if old == new => {}
             // Do not log built-in reconcilers, which every cluster has from bootstrap.
             (None, Some(new)) if is_built_in(new) => {}
-            (None, Some(new)) => changes.push(format!("reconciler {name}: made with {new}")),
+            (None, Some(new)) => changes.push(format!("reconciler {name}: created with {new}")),
             (Some(old), Some(new)) => changes.push(format!("reconciler {name}: {old} → {new}")),
             (_, None) => changes.push(format!("reconciler {name}: deleted")),
         }
@@ -197,8 +197,8 @@ fn diff_liveness(before: &PeerLiveness, after: &PeerLiveness) -> Vec<String> {
     let lines = after.iter().filter_map(|(name, is_up)| {
         let was_up = before.get(name)?;
         match (was_up, is_up) {
-            (true, false) => Some(format!("member {name}: does not answer")),
-            (false, true) => Some(format!("member {name}: answers again")),
+            (true, false) => Some(format!("member {name}: does not respond")),
+            (false, true) => Some(format!("member {name}: responds again")),
             _ => None,
         }
     });
@@ -219,14 +219,15 @@ pub fn log_liveness_changes(before: &PeerLiveness, after: &PeerLiveness) {
     let members = after.len() + 1;
     if 2 * count >= members {
         tracing::error!(
-            "{count} of {members} members do not answer ({}): requests that need a majority fail; start \
-             them",
+            "{count} of {members} members do not answer ({}): requests that need a majority \
+             fail; start them",
             unreachable.join(", ")
         );
     } else {
         tracing::warn!(
-            "{count} of {members} members do not answer ({}): writes for them are kept meanwhile; start \
-             them, or remove those that are permanently lost with `kinfold cluster remove`",
+            "{count} of {members} members do not answer ({}): writes for them are stored as \
+             hints; start them, or remove those that are permanently lost with `kinfold cluster \
+             remove`",
             unreachable.join(", ")
         );
     }
@@ -342,7 +343,7 @@ mod tests {
         let before = peer_liveness(&[("b", true), ("c", false), ("d", true)]);
         let after = peer_liveness(&[("b", false), ("c", true), ("d", true), ("e", false)]);
         let lines = diff_liveness(&before, &after);
-        assert_eq!(lines, ["member b: does not answer", "member c: answers again"]);
+        assert_eq!(lines, ["member b: does not respond", "member c: responds again"]);
     }
 
     #[test]
@@ -361,7 +362,7 @@ mod tests {
             changes,
             [
                 "table carts: w: \"quorum\" → \"all\"",
-                "table new: made with reconciler: \"none\" → \"lww\"",
+                "table new: created with reconciler: \"none\" → \"lww\"",
                 "table old: deleted",
                 &reconciler,
             ]

@@ -121,7 +121,10 @@ async fn apply_edits_when_ready(
             }
             let Some(cause) = deferral_reason else { return };
             if !std::mem::replace(&mut has_warned, true) {
-                tracing::warn!(file = config.file, "a setting of the config file waits: {cause}");
+                tracing::warn!(
+                    file = config.file,
+                    "a setting of the config file is deferred: {cause}"
+                );
             }
             retry_at_ms = node.now_ms() + DEFERRED_RETRY_INTERVAL.as_millis() as u64;
             if !waits_for_seeds {
@@ -325,7 +328,7 @@ impl Node {
                 Ok(TableEdit::Unchanged) => {}
                 Ok(TableEdit::Set(definition)) => updates.push((name.clone(), *definition)),
                 Ok(TableEdit::Deferred(cause)) => {
-                    let cause = format!("the table {name} is not made yet: {cause}");
+                    let cause = format!("the table {name} is not created yet: {cause}");
                     *lock(&self.pending_config_table) = Some((name.clone(), cause.clone()));
                     *deferral_reason = Some(cause);
                     newly_applied.remove(name);
@@ -416,7 +419,7 @@ impl Node {
             return Ok(TableEdit::Unchanged);
         }
         if definition.sort_keys != current.sort_keys {
-            return Err("sort_keys is fixed when a table is made".to_owned());
+            return Err("sort_keys is fixed when a table is created".to_owned());
         }
         let table = self.tables().get(name).map(|table| table.id);
         if cluster_events::makes_unreadable(&catalog, current, &definition)
@@ -424,7 +427,7 @@ impl Node {
         {
             return Err(format!(
                 "the items of the table could not be read any more; `kinfold table set {name} \
-                 --reconciler … --confirm {name}` does it all the same"
+                 --reconciler … --confirm {name}` forces the change"
             ));
         }
         let change = CatalogChange::SetTable {
@@ -435,7 +438,7 @@ impl Node {
         match self.preflight_catalog_change(&change, name).await {
             Err(AdminError::BreakingChange { summary, .. }) => {
                 return Err(format!(
-                    "{summary}; `kinfold table set {name} … --confirm {name}` does it all the same"
+                    "{summary}; `kinfold table set {name} … --confirm {name}` forces the change"
                 ));
             }
             // Apply a config file edit even if its dry run could not be completed.

@@ -148,7 +148,9 @@ struct PreparedDryRun {
 }
 
 fn busy_error() -> AdminError {
-    AdminError::Busy("another dry run is under way on this node; wait for it, or ask another node")
+    AdminError::Busy(
+        "another dry run is in progress on this node; wait for it, or use another node",
+    )
 }
 
 impl Node {
@@ -209,7 +211,7 @@ impl Node {
 fn load_module_bytes(modules: &dyn ModuleRegistry, digest: Digest) -> Result<Bytes, AdminError> {
     modules.bytes(digest)?.ok_or_else(|| {
         AdminError::Rejected(Rejection::NotReady(format!(
-            "the module {digest} has not arrived here yet; ask again, or ask another node"
+            "the module {digest} has not arrived here yet; retry, or use another node"
         )))
     })
 }
@@ -249,7 +251,7 @@ fn prepare(
     };
     if let Some(reason) = candidate.incompatibility(&table.definition) {
         let advice = if table.definition.is_strict() {
-            "a strict table takes data types, whose operations are carried out one by one"
+            "a strict table takes data types, whose operations are executed serially"
         } else {
             "try it on a strict table"
         };
@@ -494,7 +496,7 @@ impl DryRunScanner {
     ) -> Result<Option<ScanPage>, AdminError> {
         loop {
             if self.node.draining.load(Ordering::Relaxed) {
-                let rejection = Rejection::NotReady("it is shutting down".to_owned());
+                let rejection = Rejection::NotReady("the node is shutting down".to_owned());
                 return Err(AdminError::Rejected(rejection));
             }
             let last_partition = Some(partition);

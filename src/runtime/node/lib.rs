@@ -212,7 +212,7 @@ pub struct Node {
 
 /// Returns the response for a request rejected during shutdown.
 fn shutting_down_response() -> Response {
-    Response::Rejected(Rejection::NotReady("it is shutting down".to_owned()))
+    Response::Rejected(Rejection::NotReady("the node is shutting down".to_owned()))
 }
 
 /// Locks a mutex, ignoring poisoning. Only the state machine can be left inconsistent by a panic,

@@ -11,11 +11,11 @@ impl Node {
     /// Succeeds if the node can serve requests. Otherwise returns the reason.
     pub fn readiness(&self) -> Result<(), String> {
         if self.draining.load(Ordering::Relaxed) {
-            return Err("it is shutting down".to_owned());
+            return Err("the node is shutting down".to_owned());
         }
         self.machine.lock().readiness()?;
         if self.is_creating_tables() {
-            Err("it makes the tables of its config file".to_owned())
+            Err("creating the tables of the config file".to_owned())
         } else {
             Ok(())
         }
@@ -24,13 +24,13 @@ impl Node {
     /// Succeeds if load balancers should send clients to this node. Otherwise returns the reason.
     pub fn load_balancer_readiness(&self) -> Result<(), String> {
         if self.shutdown_announced.load(Ordering::Relaxed) {
-            return Err("it is shutting down".to_owned());
+            return Err("the node is shutting down".to_owned());
         }
         // Check health before the drain flag, so that a drained node that has left the cluster
         // reports that it can be stopped.
         self.serving_health()?;
         if self.is_drained.load(Ordering::Relaxed) {
-            let reason = "it was drained: `kinfold cluster drain --end` has clients come again";
+            let reason = "the node was drained: `kinfold cluster drain --end` marks it ready again";
             return Err(reason.to_owned());
         }
         Ok(())

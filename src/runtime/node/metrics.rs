@@ -91,11 +91,11 @@ impl Metrics {
         let in_flight = Gauge::default();
         registry.register("requests_in_flight", "HTTP requests in flight", in_flight.clone());
         let read_siblings = Histogram::new(SIBLING_COUNT_BUCKETS);
-        registry.register("read_siblings", "Siblings that reads met", read_siblings.clone());
+        registry.register("read_siblings", "Siblings per read", read_siblings.clone());
         let fold_seconds = latency_histogram();
         registry.register(
             "fold_seconds",
-            "How long folds took, waiting included",
+            "Merge latency, including queue time",
             fold_seconds.clone(),
         );
         let unauthorized = UnauthorizedCounter::new(&mut registry);
@@ -288,7 +288,7 @@ fn commit_latency_metric(stats: &StoreStats) -> MetricFamily {
     let counts = COMMIT_LATENCY_BUCKETS_MS.iter().zip(&stats.commit_latency_histogram);
     MetricFamily {
         name: "kinfold_store_commit_seconds",
-        help: "How long commits took, which is mostly how long the disk took to sync",
+        help: "Commit latency, which is mostly fsync time",
         samples: MetricSamples::Histogram {
             buckets: counts.map(|(bound_ms, count)| (f64::from(*bound_ms) / 1e3, *count)).collect(),
             overflow_count: stats.commit_latency_histogram[COMMIT_LATENCY_BUCKETS_MS.len()],
@@ -320,26 +320,30 @@ pub fn store_metrics(stats: &StoreStats) -> Vec<MetricFamily> {
             "Free space on the disk of the data directory",
             stats.disk_free_bytes,
         ),
-        gauge("kinfold_disk_size_bytes", "How large that disk is", stats.disk_size_bytes),
+        gauge(
+            "kinfold_disk_size_bytes",
+            "Size of the disk of the data directory",
+            stats.disk_size_bytes,
+        ),
         gauge(
             "kinfold_store_file_bytes",
-            "How long the store's files are, without their logs",
+            "Size of the store's files, excluding WALs",
             stats.file_bytes,
         ),
         gauge(
             "kinfold_store_room_bytes",
-            "How much of these files deleted rows have left for new ones",
+            "Reusable free space in the store's files",
             stats.reusable_bytes,
         ),
         commit_latency_metric(stats),
         gauge(
             "kinfold_store_unfiled_rows",
-            "New rows that the store's indices do not know yet",
+            "New rows that the store has not indexed yet",
             stats.unindexed_rows,
         ),
         gauge(
             "kinfold_store_log_bytes",
-            "How long the store's write-ahead logs are on the disk",
+            "Size of the store's write-ahead logs on disk",
             stats.wal_bytes,
         ),
         MetricFamily {
@@ -366,7 +370,7 @@ pub fn module_metrics(module_stats: &BTreeMap<Digest, ModuleStats>) -> Vec<Metri
     vec![
         MetricFamily {
             name: "kinfold_module_runs",
-            help: "What each module was run for: folds, operations, views",
+            help: "Calls of each module: merges, operations, views",
             samples: MetricSamples::Counter(per_module(|module_stats| module_stats.folds)),
         },
         MetricFamily {
@@ -376,7 +380,7 @@ pub fn module_metrics(module_stats: &BTreeMap<Digest, ModuleStats>) -> Vec<Metri
         },
         MetricFamily {
             name: "kinfold_module_refusals",
-            help: "Of the runs that failed, those in which the module refused a value",
+            help: "Failed runs in which the module rejected a value",
             samples: MetricSamples::Counter(per_module(|module_stats| module_stats.rejections)),
         },
     ]
@@ -416,7 +420,7 @@ pub fn reconciler_metrics(
     vec![
         MetricFamily {
             name: "kinfold_reconciler_runs",
-            help: "What each reconciler was run for on this node: folds, operations, views",
+            help: "Calls of each reconciler on this node: merges, operations, views",
             samples: sum(&|digest| stat(digest, |stats| stats.folds)),
         },
         MetricFamily {
@@ -426,12 +430,12 @@ pub fn reconciler_metrics(
         },
         MetricFamily {
             name: "kinfold_reconciler_fuel",
-            help: "Fuel that each reconciler burnt",
+            help: "Fuel that each reconciler consumed",
             samples: sum(&|digest| stat(digest, |stats| stats.fuel)),
         },
         MetricFamily {
             name: "kinfold_reconciler_spared",
-            help: "Requests that were answered without running a reconciler that fails",
+            help: "Requests that skipped a failing reconciler",
             samples: sum(&|digest| {
                 failure_states.get(&digest).map_or(0, |failure_state| failure_state.short_circuited)
             }),
@@ -443,8 +447,8 @@ pub fn reconciler_metrics(
         },
         MetricFamily {
             name: "kinfold_reconciler_regressed_items",
-            help: "Items that the current module of each reconciler does not take on this node, and \
-                   another version of it does",
+            help: "Items that the current module of each reconciler rejects on this node, but \
+                 another version accepts",
             samples: MetricSamples::Gauge(regressed.collect()),
         },
     ]

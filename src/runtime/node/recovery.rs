@@ -76,8 +76,8 @@ impl Node {
             Ok(resolved)
         } else {
             Err(AdminError::Rejected(Rejection::NotReady(format!(
-                "{} does not answer either, and may have what the lost nodes had; start it, or name \
-                 it as lost, too. Nothing was changed",
+                "{} does not respond either, and may have the lost nodes' data; start it, or \
+                 name it as lost, too. Nothing was changed",
                 other_down_members.join(", ")
             ))))
         }
@@ -104,8 +104,7 @@ impl Node {
         }
         recover(None);
         Err(AdminError::Rejected(Rejection::NotReady(
-            "the nodes that are left did not agree in time; look at their logs, and ask again, which \
-             does no harm"
+            "the remaining nodes did not agree in time; check their logs and retry, which is safe"
                 .to_owned(),
         )))
     }

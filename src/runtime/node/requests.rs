@@ -157,7 +157,7 @@ impl Node {
         channels: &ResponseChannels<Result<T, Rejection>>,
         input: impl FnOnce(RequestId) -> Input,
     ) -> Result<T, Rejection> {
-        let shutting_down = || Rejection::NotReady("it is shutting down".to_owned());
+        let shutting_down = || Rejection::NotReady("the node is shutting down".to_owned());
         if self.draining.load(Ordering::Relaxed) {
             return Err(shutting_down());
         }

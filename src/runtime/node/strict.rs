@@ -58,7 +58,7 @@ impl DegradedPartitions {
 }
 
 fn shutting_down_response() -> Response {
-    Response::Rejected(Rejection::NotReady("it is shutting down".to_owned()))
+    Response::Rejected(Rejection::NotReady("the node is shutting down".to_owned()))
 }
 
 impl Node {

@@ -66,25 +66,26 @@ fn registry_table_id() -> TableId {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TableNameError {
     #[error(
-        "no majority of the nodes that decide about the names of tables answered in time{}",
+        "no majority of the nodes that reserve table names responded in time{}",
         if *.may_be_applied {
-            "; the table may still be made, so look before you ask again"
+            "; the table may still be created, so check before you retry"
         } else {
             ", and nothing was changed; try again when more nodes are reachable"
         }
     )]
     QuorumUnmet { may_be_applied: bool },
     #[error(
-        "another table of this name was made at the same moment, with other settings, and this one was \
-         not; look at that one, and ask again"
+        "a table with this name and different settings was created concurrently, so this request \
+         failed; inspect that table before you retry"
     )]
     AlreadyTaken,
     #[error(
-        "the table is deleted, but {0} partitions of strict tables have no majority that could note it; \
-         they do so by themselves when their nodes are back, and the name is free then"
+        "the table is deleted, but {0} partitions of strict tables have no majority to record \
+         the deletion; they do so automatically when their nodes are back, and the name is free \
+         then"
     )]
     DropIncomplete(usize),
-    #[error("what is stored about the name of the table cannot be read here: {0}")]
+    #[error("failed to read the table's name record: {0}")]
     UnreadableRecord(String),
 }
 

@@ -278,7 +278,7 @@ impl Node {
         let member_families = [
             member_gauge(
                 "kinfold_member_access",
-                "What becomes of those without a key at each member",
+                "How each member handles unauthenticated requests",
                 access.collect(),
             ),
             member_gauge(

@@ -281,7 +281,7 @@ impl QuarantineTracker {
                 && summary.sibling_count >= failing.min_sibling_count;
             if same_input_blocked || item_blocked {
                 breaker.short_circuited += 1;
-                let text = format!("{}; it is tried again after a while", failing.error);
+                let text = format!("{}; it is retried later", failing.error);
                 return Admission::ShortCircuit(if failing.is_rejected {
                     ModuleResponse::Rejected(text)
                 } else {
@@ -305,7 +305,7 @@ impl QuarantineTracker {
         }
         breaker.short_circuited += 1;
         Admission::ShortCircuit(ModuleResponse::Quarantined(format!(
-            "it fails on many items, last with: {reason}"
+            "the module failed on many items, most recently with: {reason}"
         )))
     }
 

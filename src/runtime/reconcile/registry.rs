@@ -68,7 +68,7 @@ pub enum RegistryError {
     /// The binary was corrupted on disk or in transit.
     #[error("module digest mismatch: expected {expected}, got {actual}")]
     DigestMismatch { expected: Digest, actual: Digest },
-    #[error("the module has {size} bytes, more than the {limit} that are taken")]
+    #[error("the module has {size} bytes, more than the {limit} allowed")]
     TooLarge { size: u64, limit: u64 },
 }
 

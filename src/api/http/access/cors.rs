@@ -54,7 +54,7 @@ pub struct WebOrigin {
 
 /// The string is not a valid web origin.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a site is written like https://shop.example or http://localhost:3000, without a path")]
+#[error("an origin is written like https://shop.example or http://localhost:3000, without a path")]
 pub struct InvalidOrigin;
 
 impl FromStr for WebOrigin {
@@ -172,8 +172,8 @@ impl BrowserPolicy {
         Err(Problem::new(
             ErrorCode::CrossSite,
             format_args!(
-                "a page of {} had a browser send this; if it may, name the site under origins in \
-                 the [access] section of the node's config",
+                "cross-origin request from {} rejected; to allow it, add the origin to origins \
+                 in the [access] section of the node's config",
                 path::truncate(from)
             ),
         ))
@@ -202,8 +202,8 @@ impl BrowserPolicy {
         Err(Problem::new(
             ErrorCode::WrongHost,
             format_args!(
-                "this node listens on this machine only, and is not called {host:?}: ask for \
-                 localhost, or name the host under hosts in the [access] section of its config"
+                "this node listens on this machine only, and does not accept the host {host:?}: \
+                 use localhost, or add the host to hosts in the [access] section of its config"
             ),
         ))
     }

@@ -97,8 +97,8 @@ fn parse_expiry(value: &Value, now_us: u64) -> Result<Option<u64>, Problem> {
             Ok(Some(expires_at_us).filter(|expires_at_us| *expires_at_us != NEVER_EXPIRES_US))
         }
         _ => Err(Problem::bad_request(format_args!(
-            "expires is {value}; write how long the key is good for, like \"90d\", or until when, \
-             like \"2027-01-31T12:00:00Z\", or null for no end"
+            "expires is {value}; write a duration, like \"90d\", a timestamp, like \
+             \"2027-01-31T12:00:00Z\", or null for no expiry"
         ))),
     }
 }
@@ -110,7 +110,8 @@ fn validated_name(text: &str) -> Result<&str, Problem> {
         && !validated_name.contains(char::is_control);
     is_valid.then_some(validated_name).ok_or_else(|| {
         Problem::bad_request(format_args!(
-            "a key has a name of 1..={MAX_KEY_NAME_BYTES} bytes, on one line: say who uses it"
+            "a key has a name of 1..={MAX_KEY_NAME_BYTES} bytes, on one line: use it to identify \
+             the client"
         ))
     })
 }
@@ -151,8 +152,8 @@ impl KeyIssuer {
             _ if caller.access_control.mode == AuthMode::Off => {
                 let node = node.name();
                 AuthFailure::MissingKey.problem().with_prefix(format_args!(
-                    "node {node} has no secret, and without one nobody can be given a key: \
-                     `kinfold access init` makes one, for the [access] section of every node's \
+                    "node {node} has no secret, so access keys cannot be created: `kinfold \
+                     access init` generates a secret for the [access] section of every node's \
                      config; "
                 ))
             }
@@ -210,8 +211,8 @@ impl KeyIssuer {
         if !key.limits.are_within(&self.limits) {
             return Err(Problem::new(
                 ErrorCode::Forbidden,
-                "the key that makes another one is limited, and so is what it makes: name limits \
-                 that are no higher",
+                "the new key must have rate limits no higher than those of the key that creates \
+                 it",
             ));
         }
         match (self.expires_at_us, key.expires_at_us) {
@@ -228,7 +229,7 @@ fn expiry_too_late(until_us: u64) -> Problem {
     let until = rfc3339(until_us);
     Problem::new(
         ErrorCode::Forbidden,
-        format_args!("the key that makes another one ends at {until}, and so does what it makes"),
+        format_args!("the new key must expire no later than the key that creates it ({until})"),
     )
 }
 
@@ -300,7 +301,8 @@ async fn restore_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> Api
     let hash = requested.hash.as_deref().and_then(|text| STANDARD.decode(text).ok());
     let secret_hash = hash.and_then(|hash| hash.try_into().ok()).ok_or_else(|| {
         Problem::bad_request(
-            "hash is what GET /v1/access/keys?hashes=true gives; a POST makes a new key",
+            "hash must be a value that GET /v1/access/keys?hashes=true returns; a POST creates a \
+             new key",
         )
     })?;
     let key = AccessKey {
@@ -376,7 +378,9 @@ async fn create_key(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
         (Secret(rng.bytes()), signing_secrets::encryption_pads(&secrets.get(), token.id))
     });
     let allow = requested.allow.ok_or_else(|| {
-        Problem::bad_request("allow is missing: what the key is for, like [\"read,write:carts\"]")
+        Problem::bad_request(
+            "allow is missing: list the key's permissions, like [\"read,write:carts\"]",
+        )
     })?;
     let key = AccessKey {
         name: validated_name(requested.name.as_deref().unwrap_or_default())?.into(),

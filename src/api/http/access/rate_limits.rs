@@ -151,8 +151,8 @@ fn throttled_error(subject: &str, exceeded: LimitExceeded) -> Problem {
     Problem::new(
         ErrorCode::Throttled,
         format_args!(
-            "{limit} of {subject} is {rate}, and spent; nothing was done; come again in {seconds} s, or \
-             ask for less at a time"
+            "{limit} of {subject} is {rate} and was exceeded; nothing was done; retry in \
+             {seconds} s, or send smaller requests"
         ),
     )
     .with_header(RETRY_AFTER, HeaderValue::from(seconds))

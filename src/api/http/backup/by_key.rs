@@ -144,7 +144,7 @@ async fn read_strict(
         StrictResponse::Rejected(rejection) => Err(rejection.into()),
         other => {
             tracing::error!(?other, "unexpected response to a one-item scan");
-            let detail = "the node cannot say what the item is";
+            let detail = "the node failed to read the item";
             Err(Problem::new(ErrorCode::StorageFailed, detail))
         }
     });

@@ -218,8 +218,8 @@ impl<'a> BatchBody<'a> {
                 .and_then(|entry: ValidatedEntry| match seen.insert(entry.key.clone(), index) {
                     None => Ok(entry),
                     Some(earlier) => Err(Problem::bad_request(format_args!(
-                        "request {earlier} is about the same item; what comes of both would \
-                         depend on chance: send one of them in another request"
+                        "request {earlier} is about the same item; their order would be \
+                         undefined: send one of them in another request"
                     ))),
                 })
                 .map_err(|problem| {
@@ -273,8 +273,8 @@ fn validate_entry(
         return Err(Problem::new(
             ErrorCode::NotStrict,
             format_args!(
-                "{} is an eventual table, whose items have no one order; a transaction is for \
-                 tables with consistency = \"strict\"",
+                "{} is an eventual table, which is not linearizable; a transaction is for tables \
+                 with consistency = \"strict\"",
                 table.name
             ),
         ));
@@ -335,9 +335,7 @@ impl BatchEntry<'_> {
         let idempotency_key = match mode {
             BatchMode::Transaction(idempotency_key) => idempotency_key,
             BatchMode::Batch if matches!(self, BatchEntry::Check(_)) => {
-                return Err(Problem::bad_request(
-                    "a check is for POST /v1/transaction, where the rest depends on it",
-                ));
+                return Err(Problem::bad_request("a check is only valid in POST /v1/transaction"));
             }
             BatchMode::Batch => return Ok(()),
         };
@@ -349,8 +347,8 @@ impl BatchEntry<'_> {
         | BatchEntry::Check(fields)) = self;
         if fields.idempotency_key.is_some() {
             return Err(Problem::bad_request(
-                "a transaction has one name for all of its requests: send it as the header \
-                 Idempotency-Key",
+                "a transaction has one idempotency key for all of its requests: send it as the \
+                 header Idempotency-Key",
             ));
         }
         // Each write is hashed with the shared idempotency key, and the hashes together identify
@@ -418,7 +416,7 @@ impl EntryFields<'_> {
         match given.iter().find(|(_, given, is_allowed)| *given && !is_allowed) {
             None => Ok(()),
             Some((name, ..)) => Err(Problem::bad_request(format_args!(
-                "{name} does not go with {}",
+                "{name} cannot be combined with {}",
                 format!("{kind:?}").to_lowercase()
             ))),
         }
@@ -480,7 +478,7 @@ impl EntryFields<'_> {
     fn operation(&self, table: &Table) -> Result<Bytes, Problem> {
         write_checks::ensure_accepts_operations(table)?;
         let body = self.body.ok_or_else(|| {
-            Problem::bad_request("an operation has a body: what its module takes")
+            Problem::bad_request("an operation requires a body in its module's format")
         })?;
         let operation = Bytes::copy_from_slice(body.get().as_bytes());
         check_size(table, &operation)?;
@@ -535,7 +533,7 @@ fn check_size(table: &Table, value: &Bytes) -> Result<(), Problem> {
     let max_bytes = table.definition.max_value_bytes;
     if value.len() as u64 > max_bytes {
         Err(Problem::bad_request(format_args!(
-            "it has {} bytes, and the table takes {max_bytes}",
+            "the value has {} bytes; the table's limit is {max_bytes}",
             value.len()
         )))
     } else {

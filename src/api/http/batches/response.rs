@@ -162,8 +162,8 @@ impl<'a> EntryResponse<'a> {
     pub fn not_started(entry: &ValidatedEntry) -> Self {
         let problem = Problem::new(
             ErrorCode::WriteOutcomeUnknown,
-            "the batch's timeout_ms was over before this request was begun; nothing of it was \
-             done; send it again",
+            "the batch's timeout_ms elapsed before this request started; it was not executed; \
+             retry it",
         );
         Self::problem(entry, problem)
     }
@@ -173,7 +173,7 @@ impl<'a> EntryResponse<'a> {
     pub fn aborted(entry: &ValidatedEntry) -> Self {
         let problem = Problem::new(
             ErrorCode::Aborted,
-            "this would have been done, but another request of the transaction was refused",
+            "not applied because another request in the transaction was rejected",
         );
         Self::problem(entry, problem)
     }
@@ -182,8 +182,8 @@ impl<'a> EntryResponse<'a> {
     pub fn overloaded(entry: &ValidatedEntry) -> Self {
         let problem = Problem::new(
             ErrorCode::Overloaded,
-            "the item has many versions, and this node has room for few such items at a time; \
-             nothing of this request was done; send it again, alone or with a longer timeout_ms",
+            "the item has many siblings, and this node is at its concurrency limit for large \
+             items; the request was not executed; retry it alone or with a longer timeout_ms",
         );
         Self::problem(entry, problem)
     }
@@ -193,8 +193,8 @@ impl<'a> EntryResponse<'a> {
         let problem = Problem::new(
             ErrorCode::ResponseTooLarge,
             format_args!(
-                "a batch is answered with {} bytes at most, and this item would pass them; ask \
-                 for it alone",
+                "this item would exceed the batch response limit of {} bytes; request it \
+                 separately",
                 super::MAX_BATCH_BYTES
             ),
         );

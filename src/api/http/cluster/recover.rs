@@ -70,12 +70,12 @@ async fn recover(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let lost: Vec<&str> = lost.map(str::trim).filter(|name| !name.is_empty()).collect();
     if lost.is_empty() {
         return Err(Problem::bad_request(format_args!(
-            "lost is missing: it names the nodes that are gone for good, like ?lost=a,b"
+            "lost is missing: list the nodes that are permanently lost, like ?lost=a,b"
         )));
     }
     let recovered = node.recover(&lost).await?;
     let names: Vec<Value> = recovered.lost_nodes.iter().map(|name| json!(**name)).collect();
-    let change = format!("members: {} are given up", recovered.lost_nodes.join(", "));
+    let change = format!("members: {} are declared lost", recovered.lost_nodes.join(", "));
     audit::record_change(request, node.name(), &change);
     let document = json!({
         "lost": names,

@@ -40,13 +40,13 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
     }
     let unusable = &view.unavailable;
     if !unusable.partitions.is_empty() {
-        let lost = "without the copies that they had";
+        let lost = "without their previous replicas";
         let down: Vec<&str> = unusable.down_nodes.iter().map(|node| &**node).collect();
         let hint = if down.is_empty() {
             String::new()
         } else {
             format!(
-                "; start them, or if they are gone for good: kinfold cluster recover --lost {}",
+                "; start them, or if they are permanently lost: kinfold cluster recover --lost {}",
                 down.join(",")
             )
         };
@@ -60,7 +60,7 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
     under_replicated.partitions.retain(|partition| !unusable.partitions.contains(partition));
     if !under_replicated.partitions.is_empty() {
         warnings.push(format!(
-            "strict tables: {} {} fewer copies than wanted{}",
+            "strict tables: {} {} fewer replicas than configured{}",
             format_partitions(&under_replicated.partitions),
             if under_replicated.partitions.len() == 1 { "has" } else { "have" },
             describe_nodes(&under_replicated, "being filled")
@@ -89,10 +89,10 @@ fn describe_nodes(degraded: &DegradedPartitions, empty: &str) -> String {
 /// Describes which partitions may have lost writes in a forced reconfiguration.
 pub fn recovery_summary(reconfigured: &[u32]) -> String {
     if reconfigured.is_empty() {
-        "strict tables had lost no majority, and lack nothing".to_owned()
+        "strict tables had not lost a majority; no writes are missing".to_owned()
     } else {
         format!(
-            "strict tables go on; their last writes may be missing in {}",
+            "strict tables are available again; their last writes may be missing in {}",
             format_partitions(reconfigured)
         )
     }
@@ -139,8 +139,8 @@ mod tests {
         };
         let expected = [
             "strict tables: partitions 0-2, 7 cannot be written or read: a and b are missing; start \
-             them, or if they are gone for good: kinfold cluster recover --lost a,b",
-            "strict tables: partition 9 has fewer copies than wanted: a and b are missing, c is \
+             them, or if they are permanently lost: kinfold cluster recover --lost a,b",
+            "strict tables: partition 9 has fewer replicas than configured: a and b are missing, c is \
              being filled",
         ];
         assert_eq!(warnings(&view), expected);
@@ -149,7 +149,7 @@ mod tests {
         let many: Vec<u32> = (0..20).map(|number| number * 2).collect();
         view.under_replicated = degraded(&many, &["a"], &[]);
         let expected = "strict tables: partitions 0, 2, 4, 6, 8, 10, 12, 14 and 12 more have fewer \
-                    copies than wanted: a is missing";
+                    replicas than configured: a is missing";
         assert_eq!(warnings(&view), [expected]);
     }
 }

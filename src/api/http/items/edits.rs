@@ -67,8 +67,8 @@ pub fn build_operation(
 /// which would make the next edit insert their characters again.
 pub fn context_token_after_edit(key: &ItemKey, context: &Context) -> Result<String, Problem> {
     if context.is_empty() {
-        let detail = "an earlier attempt has stored this edit, and others have written since: do not \
-                      send it again, but read the item, and go on with what you get";
+        let detail = "an earlier attempt stored this edit, and the item has changed since; do not retry: \
+             read the item and continue from its current state";
         return Err(Problem::new(ErrorCode::EditAlreadyApplied, detail).with_unknown_outcome());
     }
     Ok(context_token::encode_for_read(key, context))

@@ -20,9 +20,9 @@ pub fn reject_preconditions(
     match unsupported.iter().find(|name| request_headers.contains_key(*name)) {
         None => Ok(()),
         Some(name) => Err(Problem::bad_request(format_args!(
-            "{name} is not offered in eventual tables, where every replica takes every write. Send \
-             the Kinfold-Context that you read: concurrent writes become siblings, and none is \
-             lost. Tables with consistency = \"strict\" take {name}"
+            "{name} is not supported in eventual tables, where every replica accepts every \
+             write. Send the Kinfold-Context that you read: concurrent writes become siblings, \
+             and none is lost. Tables with consistency = \"strict\" take {name}"
         ))),
     }
 }
@@ -49,7 +49,7 @@ pub fn reject_partial_content(
     }
     if request_headers.contains_key(CONTENT_RANGE) {
         return Err(Problem::bad_request(
-            "Content-Range is not offered: a PUT replaces the whole value",
+            "Content-Range is not supported: a PUT replaces the whole value",
         ));
     }
     match headers::get_single(request_headers, &CONTENT_ENCODING)? {

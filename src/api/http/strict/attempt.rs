@@ -58,8 +58,8 @@ impl RetryInfo {
             return match self.attempt_number {
                 None | Some(1) => Ok(None),
                 Some(_) => Err(Problem::bad_request(
-                    "Kinfold-Attempt says that this write was sent before, but no Idempotency-Key \
-                     says which one it is; it would be carried out again",
+                    "Kinfold-Attempt marks this write as a retry, but it cannot be deduplicated \
+                     without an Idempotency-Key",
                 )),
             };
         };
@@ -98,8 +98,8 @@ fn invalid_header(name: &HeaderName, text: &str) -> Problem {
         "{name} is {:?}; {}",
         path::truncate(text),
         match *name == headers::ATTEMPT {
-            true => "it counts the attempts of a write, from 1",
-            false => "it is a time like 2027-01-31T12:00:00Z, or like the Date of an answer",
+            true => "expected the attempt number, starting from 1",
+            false => "expected a time like 2027-01-31T12:00:00Z, or like the Date of a response",
         }
     ))
 }

@@ -164,7 +164,7 @@ impl IfMatch {
         let etags = EtagToken::parse_list(values);
         if etags.is_empty() {
             return Err(Problem::bad_request(
-                "If-Match is empty; it has the ETag of an answer, or *",
+                "If-Match is empty; send the ETag of a response, or *",
             ));
         }
         for etag in etags {
@@ -181,8 +181,8 @@ impl IfMatch {
                     None => {
                         let text = String::from_utf8_lossy(text);
                         return Err(Problem::bad_request(format_args!(
-                            "If-Match has {:?}, which is no entity tag; send the ETag of an answer, \
-                             with its quotes",
+                            "If-Match has {:?}, which is not an entity tag; send the ETag of a \
+                             response, with its quotes",
                             path::truncate(&text)
                         )));
                     }
@@ -206,8 +206,8 @@ impl IfMatch {
 fn reject_if_unmodified_since(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key(IF_UNMODIFIED_SINCE) {
         Err(Problem::bad_request(
-            "If-Unmodified-Since is not offered, since an item can change twice in a second; send \
-             the ETag that you read as If-Match",
+            "If-Unmodified-Since is not supported, since an item can change twice in a second; \
+             send the ETag that you read as If-Match",
         ))
     } else {
         Ok(())

@@ -116,7 +116,7 @@ fn summarize(
         Some(item) => {
             let expiry = item.expires_at_us.and_then(format_expiry);
             let expiry =
-                expiry.map_or_else(String::new, |expiry| format!(", and ends at {expiry}"));
+                expiry.map_or_else(String::new, |expiry| format!(", and expires at {expiry}"));
             let written_at = rfc3339(item.written_us);
             format!("it has version {}, was written at {written_at}{expiry}", item.version.0)
         }

@@ -52,7 +52,7 @@ pub async fn restore(
             Response::Rejected(rejection) => return Err(rejection.into()),
             other => {
                 tracing::error!(?other, "unexpected response to a restore request");
-                let reason = "the node cannot say what became of it";
+                let reason = "the outcome of the request is unknown";
                 return Err(Problem::new(ErrorCode::StorageFailed, reason));
             }
         }

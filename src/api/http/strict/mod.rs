@@ -148,8 +148,8 @@ async fn get(
     let is_stale = query.flag("stale")?;
     if is_stale && is_explain {
         return Err(Problem::bad_request(
-            "explain=true says what the item's nodes agree on, and stale=true asks one of them alone; \
-             leave one of them out",
+            "explain=true needs a linearizable read, but stale=true reads a single replica; omit \
+             one of them",
         ));
     }
     let read_kind = if is_stale { RequestKind::GetStale } else { RequestKind::Get };
@@ -158,8 +158,8 @@ async fn get(
     if wait_ms > 0 {
         if is_stale || is_explain || !request.parts.headers.contains_key(IF_NONE_MATCH) {
             return Err(Problem::bad_request(
-                "wait goes with If-None-Match, the ETag that you have: the answer comes when the \
-                 item is another one. It goes neither with stale=true nor with explain=true",
+                "wait requires If-None-Match with your current ETag, and responds when the item \
+                 changes. It cannot be combined with stale=true or explain=true",
             ));
         }
         // Box the long poll, so that it does not enlarge the future of plain reads.

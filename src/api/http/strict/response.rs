@@ -87,7 +87,7 @@ pub fn for_read(
     {
         let current = Some(item.version);
         let problem =
-            precondition_error(current, "If-Match does not name it", if_match.has_weak_etag);
+            precondition_error(current, "If-Match does not match it", if_match.has_weak_etag);
         return Err(with_current_version(target, current, problem));
     }
     if accept::is_excluded(request_headers, &item.content_type) {
@@ -285,8 +285,8 @@ fn with_current_version(
 /// Builds the 412 error for a write whose precondition failed.
 fn precondition_failed(current: Option<Version>, precondition: &Precondition) -> Problem {
     let reason = match precondition.condition {
-        Condition::Absent => "the request wants that there is none",
-        _ => "it is not the one that the request names",
+        Condition::Absent => "the request requires that it does not exist",
+        _ => "the request expects a different version",
     };
     precondition_error(current, reason, precondition.has_weak_etag)
 }
@@ -303,7 +303,9 @@ fn precondition_error(current: Option<Version>, reason: &str, has_weak_etag: boo
     };
     Problem::new(
         ErrorCode::PreconditionFailed,
-        format_args!("{state_text}; nothing was changed{weak_hint}. GET the item, and decide anew"),
+        format_args!(
+            "{state_text}; nothing was changed{weak_hint}. Read the item again, then retry"
+        ),
     )
 }
 

@@ -186,11 +186,11 @@ async fn risky_table_changes_return_warnings() {
     assert!(text.contains("n goes from 2 to 3") && text.contains("reads may miss"), "{text}");
     let oversized = server.put("/v1/tables/t", &[], r#"{"n": 9, "r": 1}"#).await;
     let text = json!(warnings(&oversized)).to_string();
-    assert!(text.contains("w needs 5 nodes and there is 3: writes are refused"), "{text}");
+    assert!(text.contains("w needs 5 nodes and there is 3: writes are rejected"), "{text}");
     assert!(!text.contains("reads are refused"), "{text}");
     let replaced = server.put("/v1/tables/t", &[], r#"{"n": 3}"#).await;
     let text = json!(warnings(&replaced)).to_string();
-    assert!(text.contains("back to their defaults: r;"), "{text}");
+    assert!(text.contains("reset to their defaults: r;"), "{text}");
 }
 
 #[tokio::test]

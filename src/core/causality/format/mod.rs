@@ -64,7 +64,7 @@ pub fn release_name(version: u32) -> &'static str {
 
 /// The error returned when the requested format version cannot represent a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("it uses what came with kinfold {} (format version {since})", release_name(*since))]
+#[error("the data uses features of kinfold {} (format version {since})", release_name(*since))]
 pub struct RequiresNewerFormat {
     /// The oldest format version that can represent the value.
     pub since: u32,

@@ -60,7 +60,7 @@ pub enum RowDecodeError {
     #[error("checksum {found:08x} should be {expected:08x}")]
     ChecksumMismatch { found: u32, expected: u32 },
     /// The checksum matches, but the body does not deserialize.
-    #[error("the bytes are no row: {0}")]
+    #[error("the bytes are not a valid row: {0}")]
     InvalidBody(#[from] postcard::Error),
     /// The checksum matches, but extra bytes follow the body.
     #[error("{0} bytes follow the row")]

@@ -129,7 +129,7 @@ pub fn encode_for_write(key: &ItemKey, context: &Context) -> String {
 /// Decodes a context token for item `key`, or returns the reason why it is invalid.
 pub fn decode(key: &ItemKey, token: &str) -> Result<Context, &'static str> {
     if token.len() > MAX_TOKEN_CHARS {
-        return Err("it is longer than any token");
+        return Err("the token is too long");
     }
     let mut stack_buffer = [0; STACK_BUFFER_BYTES];
     let bytes = match URL_SAFE_NO_PAD.decode_slice(token, &mut stack_buffer) {
@@ -138,24 +138,24 @@ pub fn decode(key: &ItemKey, token: &str) -> Result<Context, &'static str> {
         Err(_) => URL_SAFE_NO_PAD
             .decode(token)
             .map(Cow::Owned)
-            .map_err(|_| "it is not base64url without padding")?,
+            .map_err(|_| "the token is not base64url without padding")?,
     };
     if bytes.len() < HEADER_BYTES {
-        return Err("it is too short");
+        return Err("the token is too short");
     }
     let (header, encoded) = bytes.split_at(HEADER_BYTES);
     let (version, crc, key_hash) = (header[0], &header[1..CHECKSUM_END], &header[CHECKSUM_END..]);
     if version != VERSION {
-        return Err("it is of a version that this node does not know");
+        return Err("the token has an unknown format version");
     }
     if crc != checksum(&bytes[CHECKSUM_END..]).to_be_bytes() {
-        return Err("its checksum does not match: it was cut or changed");
+        return Err("the token's checksum does not match: it was truncated or modified");
     }
     if key_hash != hash_key(key) {
-        return Err("it belongs to another item");
+        return Err("the token belongs to another item");
     }
-    let (context, rest) =
-        postcard::take_from_bytes::<Context>(encoded).map_err(|_| "it does not hold a context")?;
+    let (context, rest) = postcard::take_from_bytes::<Context>(encoded)
+        .map_err(|_| "the token does not hold a context")?;
     // Varints have overlong encodings. Re-encode the context to accept only the canonical one.
     let mut reencoded = [0; STACK_BUFFER_BYTES];
     let canonical = match reencoded.get_mut(..encoded.len()) {
@@ -165,7 +165,7 @@ pub fn decode(key: &ItemKey, token: &str) -> Result<Context, &'static str> {
         None => postcard::to_stdvec(&context).is_ok_and(|reencoded| reencoded == encoded),
     };
     if !rest.is_empty() || !canonical || !context.is_well_formed() {
-        return Err("it does not hold a context that a node made");
+        return Err("the token does not hold a context that a node issued");
     }
     Ok(context)
 }

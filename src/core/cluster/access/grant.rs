@@ -102,24 +102,27 @@ pub struct Grant {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum GrantError {
     #[error(
-        "{0:?} is no grant: write ACTIONS:TABLES, like read,write:carts, or ACTIONS:TABLES/PREFIX"
+        "{0:?} is not a valid grant: write ACTIONS:TABLES, like read,write:carts, or \
+         ACTIONS:TABLES/PREFIX"
     )]
     InvalidSyntax(String),
-    #[error("{0:?} is no action; there are read, write, define, operate, observe and grant")]
+    #[error(
+        "{0:?} is not an action; the actions are read, write, define, operate, observe and grant"
+    )]
     UnknownAction(String),
     #[error(
-        "{0:?} names no tables: write a table's name, how some begin, like carts*, or * for all; a \
-         name has {NAME_RULE}"
+        "{0:?} names no tables: write a table's name, a name prefix, like carts*, or * for all; \
+         a name has {NAME_RULE}"
     )]
     InvalidTablePattern(String),
     #[error(
-        "{0:?} is no prefix: it is how partition keys begin, percent-encoded as in paths, at most \
-         {MAX_PARTITION_KEY_BYTES} bytes, and needs no * at its end"
+        "{0:?} is not a valid prefix: write the start of a partition key, percent-encoded as in \
+         paths, at most {MAX_PARTITION_KEY_BYTES} bytes, and no trailing *"
     )]
     InvalidPrefix(String),
-    #[error("{0} is about whole tables: give it in a grant without a prefix")]
+    #[error("{0} applies to whole tables: give it in a grant without a prefix")]
     RequiresTableScope(Action),
-    #[error("operate is about the whole cluster: write operate:*")]
+    #[error("operate applies to the whole cluster: write operate:*")]
     RequiresClusterScope,
 }
 

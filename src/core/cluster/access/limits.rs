@@ -76,7 +76,7 @@ impl RateLimits {
             other => return Err(E::unknown_field(other, &LIMIT_NAMES)),
         };
         if rate.is_some_and(|rate| !(1..=MAX_RATE).contains(&rate)) {
-            return Err(E::custom(format_args!("{name} is from 1 to {MAX_RATE}")));
+            return Err(E::custom(format_args!("{name} must be from 1 to {MAX_RATE}")));
         }
         *limit = rate;
         Ok(())
@@ -105,7 +105,8 @@ impl<'de> Deserialize<'de> for RateValue {
 
 fn parse_rate<E: de::Error>(text: &str) -> Result<u64, E> {
     let size = text.trim().parse::<ByteSize>();
-    let size = size.map_err(|_| E::custom(format_args!("{text:?} is no rate, like 100 or 10MiB")));
+    let size =
+        size.map_err(|_| E::custom(format_args!("{text:?} is not a rate such as 100 or 10MiB")));
     size.map(|size| size.as_u64())
 }
 

@@ -77,10 +77,11 @@ impl TableDefinition {
         let Some(schema) = &self.schema else {
             let typed_index = indexes.iter().find(|(_, index)| index.is_typed());
             return match (is_native, indexes.len(), typed_index) {
-                (false, ..) => reject("api", "CreateTable of that API makes such tables".into()),
-                (_, _, Some((name, _))) => {
-                    reject("indexes", format!("{name}: a key is no JSON pointer like \"/email\""))
-                }
+                (false, ..) => reject("api", "CreateTable of that API creates such tables".into()),
+                (_, _, Some((name, _))) => reject(
+                    "indexes",
+                    format!("{name}: a key is not a JSON pointer like \"/email\""),
+                ),
                 (_, 0..=MAX_INDEXES, None) => Ok(()),
                 (_, count, None) => reject(
                     "indexes",
@@ -95,8 +96,8 @@ impl TableDefinition {
             None => Ok(()),
             Some(key) => reject(
                 key,
-                "in a table of the DynamoDB API it follows from the schema, which UpdateTable \
-                 changes; leave it as it is"
+                "in a table of the DynamoDB API this is derived from the schema, which \
+                 UpdateTable changes; leave it unchanged"
                     .into(),
             ),
         }

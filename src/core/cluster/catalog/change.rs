@@ -88,7 +88,7 @@ pub enum CatalogChangeError {
     #[error("no reconciler has this name or digest")]
     NoSuchReconciler,
     #[error(
-        "the reconciler {name:?} has no earlier version to go back to; upload the one you want"
+        "the reconciler {name:?} has no earlier version to roll back to; upload the one you want"
     )]
     NoPreviousVersion { name: Arc<str> },
     #[error(
@@ -103,8 +103,7 @@ pub enum CatalogChangeError {
         tables: Vec<Arc<str>>,
     },
     #[error(
-        "{feature} came with kinfold {}, and {} of an older release: upgrade {}, then ask \
-         again",
+        "{feature} requires kinfold {}, and {} of an older release: upgrade {}, then retry",
         release_name(*min_version),
         if nodes.len() == 1 { format!("node {} is", nodes[0]) } else { format!("nodes {} are", nodes.join(", ")) },
         if nodes.len() == 1 { "it" } else { "them" }
@@ -118,13 +117,13 @@ pub enum CatalogChangeError {
         nodes: Vec<Arc<str>>,
     },
     #[error(
-        "the reconciler {name:?} is built in and stays; what was uploaded under its name is taken \
-         back by a rollback"
+        "the reconciler {name:?} is built in and cannot be deleted; use a rollback to undo an \
+         upload under its name"
     )]
     BuiltIn { name: Arc<str> },
     #[error("no key has this id, or it was revoked")]
     NoSuchKey,
-    #[error("there was a key with this id before; ask again, which draws another one")]
+    #[error("this key id was used before; retry to generate a new one")]
     KeyExists,
     #[error(
         "there are {MAX_KEYS} keys, or {MAX_REVOKED_KEYS} that were revoked: revoke those that \

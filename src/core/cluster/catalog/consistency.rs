@@ -49,12 +49,12 @@ pub const EVENTUAL_ONLY_SETTINGS: [&str; 7] =
     ["n", "r", "w", "fold_above", "max_siblings", "max_actors", "quorum"];
 
 /// Error message for an eventual-only setting on a strict table.
-const EVENTUAL_ONLY_MESSAGE: &str = "it means nothing in a strict table, whose items have one value each, \
-    decided by a majority of as many copies as the cluster has replicas; leave it out";
+const EVENTUAL_ONLY_MESSAGE: &str = "has no effect in a strict table, which uses the cluster's replica count and majority \
+     quorums; leave it out";
 
 /// Error message for a strict-only setting on an eventual table.
-const STRICT_ONLY_MESSAGE: &str = "that needs one order of all writes to an item; make the table with \
-    consistency = \"strict\", or leave it out";
+const STRICT_ONLY_MESSAGE: &str = "requires linearizable writes; create the table with consistency = \"strict\", or leave it \
+     out";
 
 /// Settings that strict tables do not support yet, each with the value that disables it.
 const UNSUPPORTED_STRICT_SETTINGS: [(&str, Value); 1] = [("check_values", Value::Bool(false))];
@@ -89,7 +89,7 @@ impl TableDefinition {
         }
         for (key, disabled_value) in UNSUPPORTED_STRICT_SETTINGS {
             if *actual.get(key).unwrap_or(&Value::Null) != disabled_value {
-                let message = "strict tables do not take this yet; leave it out, or make the table \
+                let message = "strict tables do not support this yet; leave it out, or create the table \
                      with consistency = \"eventual\"";
                 return reject(key, message);
             }

@@ -67,7 +67,7 @@ fn parse_pointer(value: &Value) -> Result<Arc<str>, String> {
     let pointer = pointer.map(Arc::from);
     pointer.ok_or_else(|| {
         format!(
-            "{value} is no JSON pointer; write one like \"/email\" or \"/address/city\", of \
+            "{value} is not a JSON pointer; write one like \"/email\" or \"/address/city\", of \
              {MAX_POINTER_BYTES} bytes at most"
         )
     })
@@ -98,7 +98,7 @@ impl IndexDefinition {
                 sort_field: rest.first().map(parse_pointer).transpose()?,
                 is_local,
             }),
-            _ => Err("it has one key to look up, and perhaps a second one to sort by".to_owned()),
+            _ => Err("an index has one lookup key and an optional sort key".to_owned()),
         }
     }
 
@@ -125,7 +125,7 @@ impl TryFrom<Value> for Indexes {
         let mut indexes = BTreeMap::new();
         for (name, index) in value.iter().filter(|(_, index)| !index.is_null()) {
             if !is_valid_long_name(name) {
-                return Err(format!("{name:?} is no name; one has {NAME_RULE}"));
+                return Err(format!("{name:?} is not a valid name; a name has {NAME_RULE}"));
             }
             let index =
                 IndexDefinition::parse(index).map_err(|reason| format!("{name}: {reason}"))?;
@@ -241,13 +241,13 @@ mod tests {
     fn invalid_indexes_return_specific_errors() {
         let too_many: Value = (0..=MAX_INDEXES).map(|n| (n.to_string(), "/a")).collect();
         for (indexes, reason) in [
-            (json!({"a": "email"}), "a: \"email\" is no JSON pointer"),
-            (json!({"a": "/e~"}), "no JSON pointer"),
-            (json!({"a": []}), "a: it has one key"),
-            (json!({"a": ["/a", "/b", "/c"]}), "a: it has one key"),
+            (json!({"a": "email"}), "a: \"email\" is not a JSON pointer"),
+            (json!({"a": "/e~"}), "not a JSON pointer"),
+            (json!({"a": []}), "a: an index has one lookup key"),
+            (json!({"a": ["/a", "/b", "/c"]}), "a: an index has one lookup key"),
             (json!({"a": {"key": "/a"}}), "\"key\" is unknown"),
             (json!({"a": {"keys": "/a", "within": "yes"}}), "true or false"),
-            (json!({"a b": "/a"}), "is no name"),
+            (json!({"a b": "/a"}), "is not a valid name"),
             (json!(["/a"]), "by their names"),
             (too_many, "20 at most"),
         ] {

@@ -95,8 +95,8 @@ impl ModuleInfo {
         let advice = if table.is_strict() {
             "leave it out, or name a data type, which takes operations"
         } else {
-            "make the table with consistency = \"strict\", which is fixed when it is made, or \
-                 name another reconciler"
+            "create the table with consistency = \"strict\", which is fixed at creation, or name \
+             another reconciler"
         };
         let reason = self.incompatibility(table)?;
         Some((format!("{name:?} {reason}"), advice))
@@ -110,7 +110,7 @@ impl ModuleInfo {
                 Some("is for strict tables only, because its states do not merge")
             }
             ModuleKind::Reconciler if table.is_strict() => {
-                Some("folds siblings, and items of strict tables have none")
+                Some("merges siblings, and items of strict tables have none")
             }
             _ => None,
         }

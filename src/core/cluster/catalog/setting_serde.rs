@@ -89,9 +89,9 @@ pub(super) mod table {
     ) -> Result<Option<Arc<str>>, D::Error> {
         let name = Option::<Arc<str>>::deserialize(deserializer)?;
         match name.filter(|name| !name.is_empty()) {
-            Some(name) if !is_valid_name(&name) => {
-                Err(de::Error::custom(format_args!("{name:?} is no name; one has {NAME_RULE}")))
-            }
+            Some(name) if !is_valid_name(&name) => Err(de::Error::custom(format_args!(
+                "{name:?} is not a valid name; a name has {NAME_RULE}"
+            ))),
             name => Ok(name),
         }
     }
@@ -142,7 +142,7 @@ pub(super) mod duration {
         deserializer: D,
     ) -> Result<Option<u64>, D::Error> {
         let allowed = MIN_TTL_MS..=MAX_TTL_MS;
-        let advice = "write a span from 1s to 100 years, like \"30d\", \"12h\" or \"15min\"";
+        let advice = "write a duration from 1s to 100 years, like \"30d\", \"12h\" or \"15min\"";
         deserialize_in_range(deserializer, &allowed, advice)
     }
 
@@ -161,7 +161,7 @@ pub(super) mod duration {
             return Ok(None);
         }
         let duration_ms =
-            expiry::parse_duration_ms(&text).ok_or_else(|| invalid("is no span of time"))?;
+            expiry::parse_duration_ms(&text).ok_or_else(|| invalid("is not a duration"))?;
         if allowed.contains(&duration_ms) {
             Ok(Some(duration_ms))
         } else {

@@ -174,135 +174,136 @@ pub const SETTINGS: &[SettingInfo] = &[
         // The maximum is the length of a ring's preference lists. `n` may exceed the current number
         // of nodes.
         kind: SettingType::Number { max: 16 },
-        help: "How many copies an item has",
+        help: "Number of replicas of each item",
     },
     SettingInfo {
         name: "r",
         min_version: FIRST_VERSION,
         kind: SettingType::Quorum,
-        help: "Copies that must answer a read: a number, quorum (a majority of n) or all",
+        help: "Replicas that must respond to a read: a number, quorum (a majority of n) or all",
     },
     SettingInfo {
         name: "w",
         min_version: FIRST_VERSION,
         kind: SettingType::Quorum,
-        help: "Copies that must store a write: a number, quorum (a majority of n) or all",
+        help: "Replicas that must store a write: a number, quorum (a majority of n) or all",
     },
     SettingInfo {
         name: "reconciler",
         min_version: FIRST_VERSION,
         kind: SettingType::Text,
-        help: "The module that folds siblings; none gives them to clients",
+        help: "The module that merges siblings; none returns them to clients",
     },
     SettingInfo {
         name: "reconciler_digest",
         min_version: FIRST_VERSION,
         kind: SettingType::Digest,
-        help: "Fold with this version of the module instead of its current one",
+        help: "Merge with this version of the module instead of its current one",
     },
     SettingInfo {
         name: "max_value_bytes",
         min_version: FIRST_VERSION,
         // A value is sent in one frame and buffered in memory by every node on its path. Larger
         // values belong in an object store.
-        kind: SettingType::Bytes { max: 16 << 20, reason: "a value is held whole" },
-        help: "The largest value, like 1MiB",
+        kind: SettingType::Bytes { max: 16 << 20, reason: "each value must fit in memory" },
+        help: "Maximum value size, like 1MiB",
     },
     SettingInfo {
         name: "fold_above",
         min_version: FIRST_VERSION,
         kind: SettingType::Number { max: MAX_SIBLINGS },
-        help: "Fold what is stored when there would be more siblings than this; if not set, 16, or \
-               1 when the module is eager",
+        help: "Merge stored siblings when their number would exceed this; defaults to 16, or 1 \
+             when the module is eager",
     },
     SettingInfo {
         name: "max_siblings",
         min_version: FIRST_VERSION,
         kind: SettingType::Number { max: MAX_SIBLINGS },
-        help: "Refuse writes that would leave more siblings than this",
+        help: "Reject writes that would leave more siblings than this",
     },
     SettingInfo {
         name: "max_actors",
         min_version: FIRST_VERSION,
         // Each actor adds about 30 bytes to every row, message and context token.
         kind: SettingType::Number { max: 1_000 },
-        help: "How many writers an item remembers",
+        help: "Maximum number of writers in an item's causal context",
     },
     SettingInfo {
         name: "quorum",
         min_version: FIRST_VERSION,
         kind: SettingType::Choice(&["sloppy", "strict"]),
-        help: "Whether stand-ins count towards quorums (sloppy) or only owners (strict)",
+        help: "Whether fallback nodes count towards quorums (sloppy) or only primaries (strict)",
     },
     SettingInfo {
         name: "sort_keys",
         min_version: FIRST_VERSION,
         kind: SettingType::Flag,
-        help: "Whether items have sort keys; fixed when the table is made",
+        help: "Whether items have sort keys; fixed when the table is created",
     },
     SettingInfo {
         name: "check_values",
         min_version: 4,
         kind: SettingType::Flag,
-        help: "Whether a PUT of a value that the reconciler refuses gets 422",
+        help: "Whether a PUT of a value that the reconciler rejects gets 422",
     },
     SettingInfo {
         name: "limits",
         min_version: 4,
         kind: SettingType::Limits,
-        help: "How much may be used in a second, by all clients together",
+        help: "Rate limits per second, shared by all clients",
     },
     SettingInfo {
         name: "expire_after",
         min_version: 4,
         kind: SettingType::Duration("1s", "100y"),
-        help: "How long items live after their last write, like 30d; what was written before keeps \
-               its end",
+        help: "Default TTL, counted from an item's last write, like 30d; existing items keep their \
+             expiry time",
     },
     SettingInfo {
         name: "changes",
         min_version: 4,
         kind: SettingType::Duration("1m", "30d"),
-        help: "For how long to keep which items changed, for readers of the table's changes",
+        help: "Retention period of the change feed",
     },
     SettingInfo {
         name: "restoring",
         min_version: 4,
         kind: SettingType::Text,
-        help: "Set by `kinfold restore` and `kinfold table copy` while they fill the table: clients \
-               are refused until it is gone",
+        help: "Set by `kinfold restore` and `kinfold table copy` while they fill the table: client \
+             requests are rejected until it is cleared",
     },
     SettingInfo {
         name: consistency::CONSISTENCY_SETTING,
         min_version: 5,
         kind: SettingType::Choice(&["eventual", "strict"]),
-        help: "Whether every node takes every write (eventual), or a majority of an item's nodes \
-               agrees on one value (strict); fixed when the table is made",
+        help: "Whether every replica accepts writes (eventual) or requests are linearizable \
+             through Raft (strict); fixed when the table is created",
     },
     SettingInfo {
         name: "moved_to",
         min_version: 5,
         kind: SettingType::Text,
-        help: "Set by `kinfold table copy --switch`: writes are refused with this table's name; \"\" \
-               takes them again",
+        help: "Set by `kinfold table copy --switch`: writes are rejected with this table's name; \
+             \"\" accepts them again",
     },
     SettingInfo {
         name: "history",
         min_version: 5,
         kind: SettingType::Duration("1m", "35d"),
-        help: "For how long a strict table keeps every change, with the old value",
+        help: "Retention period of a strict table's history: every change, with the old value",
     },
     SettingInfo {
         name: "indexes",
         min_version: 5,
         kind: SettingType::Indexes,
-        help: "All indexes of a strict table: by which fields of their values items are looked up",
+        help: "All secondary indexes of a strict table, with the fields that each one indexes",
     },
     SettingInfo {
         name: "api",
         min_version: 5,
         kind: SettingType::Choice(&["kinfold", "dynamodb"]),
-        help: "Set by `CreateTable` of the DynamoDB API, through which alone the table is written then",
+        help: "Set by `CreateTable` of the DynamoDB API; the table can then be written only \
+             through that API",
     },
     SettingInfo {
         name: "schema",

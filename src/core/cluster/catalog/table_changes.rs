@@ -158,7 +158,7 @@ mod tests {
         let same = apply(&strict, changes(same)).expect("fine");
         assert_eq!((same.is_strict(), same.max_value_bytes), (true, 9));
         let error = apply(&strict, changes(json!({"r": 2}))).expect_err("no such thing");
-        assert!(error.to_string().starts_with("r: it means nothing"));
+        assert!(error.to_string().starts_with("r: has no effect"));
     }
 
     #[test]

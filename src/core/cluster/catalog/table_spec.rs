@@ -113,13 +113,13 @@ pub enum TableSpecError {
     /// A numeric setting is out of range. `range` is text, because some ranges need an explanation.
     #[error("{key}: {given} is not in {range}")]
     OutOfRange { key: &'static str, given: u64, range: String },
-    #[error("reconciler: {name:?} is no name; one has {NAME_RULE}")]
+    #[error("reconciler: {name:?} is not a valid name; a name has {NAME_RULE}")]
     InvalidReconcilerName { name: Arc<str> },
-    #[error("reconciler_digest: there is no reconciler that it could be one of")]
+    #[error("reconciler_digest: the table has no reconciler")]
     DigestWithoutReconciler,
     #[error(
-        "consistency: it is fixed when a table is made, and this one is {current}; make another \
-         table, or leave it as it is: a PATCH changes only what it names"
+        "consistency: it is fixed when a table is created, and this one is {current}; create \
+         another table, or leave it as it is: a PATCH changes only what it names"
     )]
     ConsistencyImmutable { current: &'static str },
 }

@@ -24,16 +24,18 @@ const VERSION_WITHOUT_HISTORIES: u8 = 2;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecordError {
     #[error(
-        "it was written by a kinfold from before the first release (version {0}); empty the data \
-         directory and let the node join anew"
+        "the record was written by a pre-release kinfold (version {0}); empty the data directory \
+         and let the node rejoin"
     )]
     VersionTooOld(u8),
     #[error(
-        "its cluster uses what came with a newer kinfold (format version {0}); start that release, \
+        "the cluster uses features of a newer kinfold (format version {0}); start that release, \
          nothing is wrong with the data"
     )]
     VersionTooNew(u8),
-    #[error("it is damaged; restore the data directory, or empty it and let the node join anew")]
+    #[error(
+        "the record is damaged; restore the data directory, or empty it and let the node rejoin"
+    )]
     Corrupt,
 }
 

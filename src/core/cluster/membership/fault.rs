@@ -15,10 +15,11 @@ pub enum MembershipFault {
     )]
     ClusterIdMismatch { address: Address, peer_cluster: ClusterId, local_cluster: ClusterId },
     #[error(
-        "the data directory holds the cluster {local_cluster}, which was founded without other seeds, and \
-         the seed {address} belongs to cluster {peer_cluster}; nothing was changed. To go on with the \
-         cluster in it, take that seed out of node.seeds. To have this node join the other one, \
-         give it an empty data_dir; `kinfold backup` and `kinfold restore` take its items along"
+        "the data directory holds the cluster {local_cluster}, which was bootstrapped without \
+         other seeds, and the seed {address} belongs to cluster {peer_cluster}; nothing was \
+         changed. To continue with the cluster in it, take that seed out of node.seeds. To have \
+         this node join the other one, give it an empty data_dir; `kinfold backup` and `kinfold \
+         restore` migrate its items"
     )]
     StandaloneClusterConflict {
         address: Address,
@@ -33,8 +34,8 @@ pub enum MembershipFault {
     #[error("another node, at {address}, uses this node's name; give each node its own")]
     DuplicateName { address: Address },
     #[error(
-        "the cluster has {partitions} partitions and {replicas} replicas since its birth; what \
-         this node's config says of them is ignored"
+        "the cluster has {partitions} partitions and {replicas} replicas since bootstrap; the \
+         values in this node's config are ignored"
     )]
     RingConfigMismatch { partitions: u32, replicas: u32 },
     #[error("{address} sent a layout for another ring; it was ignored")]
@@ -54,20 +55,20 @@ pub enum MembershipFault {
     )]
     NameInUse { address: Address },
     #[error(
-        "the data directory is a copy from {hours} hours before this node's last deeds, and \
-         deletions may have been forgotten since; nothing was changed. It starts by itself when \
-         the other owners of all its data are up and filled. Without them: restore a newer copy, \
-         or empty the directory and lose what only this node had"
+        "the data directory is a copy from {hours} hours before this node's last activity, and \
+         tombstones may have been purged since; nothing was changed. The node starts \
+         automatically when the other replicas of all its data are up and rebuilt. Without them: \
+         restore a newer copy, or empty the directory and lose what only this node had"
     )]
     DataDirTooOld { hours: u64 },
-    #[error("{address} and the cluster use what came with a newer release; upgrade this node")]
+    #[error("{address} and the cluster use features of a newer release; upgrade this node")]
     ReleaseTooOld { address: Address },
-    #[error("asking the others whether this node may be who its data directory says")]
+    #[error("verifying this node's identity with its peers")]
     AdmissionPending,
     #[error("{address} sent an impossible incarnation of this node; it was ignored")]
     InvalidIncarnation { address: Address },
     #[error(
-        "this node was removed from the cluster; to let it join anew, stop it, empty its data \
+        "this node was removed from the cluster; to let it rejoin, stop it, empty its data \
          directory, start it"
     )]
     Removed,
@@ -76,31 +77,33 @@ pub enum MembershipFault {
 /// The reason why a node is not ready to serve clients.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotReadyReason {
-    #[error("asking the seeds for a cluster")]
+    #[error("contacting the seeds to find a cluster")]
     DiscoveringCluster,
-    #[error("no seed answers: {seeds}; check that one of them runs, and the seed list")]
+    #[error("no seed responds: {seeds}; check that one of them runs, and the seed list")]
     SeedsUnreachable { seeds: String },
     #[error(
-        "the seeds know no cluster yet; {first_seed} founds one when it is the first seed of its own \
-         list"
+        "the seeds know no cluster yet; {first_seed} bootstraps one when it is the first seed of \
+         its own list"
     )]
     NoClusterYet { first_seed: Address },
-    #[error("the cluster that this node founded is being stored")]
+    #[error("storing the newly bootstrapped cluster")]
     Bootstrapping,
     #[error("the cluster is forming: members wait for the next layout")]
     AwaitingLayout,
-    #[error("joining: waiting for a layout that counts on this node, then for its data")]
+    #[error("joining: waiting for a layout that includes this node, then for its data")]
     Joining,
-    #[error("waiting for the first gossip round since this node was away")]
+    #[error("waiting for the first gossip round since this node was down")]
     CatchingUp,
     #[error(
-        "no other member answers this node any more, so that requests which need more than one \
-         node fail here; check the network, and that the others run"
+        "no other member responds, so requests that need more than one node fail here; check the \
+         network and that the other nodes are running"
     )]
     Isolated,
-    #[error("the others are filling this node; until then its copies count for nothing")]
+    #[error(
+        "this node is being rebuilt from its peers; its replicas do not count towards quorums yet"
+    )]
     Rebuilding,
-    #[error("this node has left the cluster, and tells the others so")]
+    #[error("this node has left the cluster, and is notifying its peers")]
     AnnouncingDeparture,
     #[error("this node has left the cluster and may be stopped")]
     Left,
@@ -112,8 +115,8 @@ pub enum NotReadyReason {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LeaveError {
     #[error(
-        "this is the last node that is up in the cluster: nobody could take over its data; stop \
-         it instead, or let another node join first"
+        "this is the last node that is up in the cluster: no other node can take over its data; \
+         stop it instead, or let another node join first"
     )]
     LastMember,
     #[error("this node is in no cluster")]

@@ -57,15 +57,15 @@ pub enum PublishError {
     Change(#[from] CatalogChangeError),
     #[error(
         "{got} of the {needed} nodes needed {} in time{}",
-        if *.may_be_applied { "stored the change" } else { "had what the change needs" },
+        if *.may_be_applied { "stored the change" } else { "had the change's prerequisites" },
         if *.may_be_applied {
-            "; it may still be taken, so look before you ask again"
+            "; the change may still be applied, so check before you retry"
         } else {
             ", and nothing was changed; try again when more nodes are reachable"
         }
     )]
     QuorumUnmet { needed: u32, got: u32, may_be_applied: bool },
-    #[error("this node has more changes in hand than it can take; try again after a moment")]
+    #[error("this node has too many pending changes; retry shortly")]
     Overloaded,
     #[error("this node is not ready: {0}")]
     NotReady(String),

@@ -98,13 +98,13 @@ impl PartitionHashes {
 /// The reason why a backup stream cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BackupStreamError {
-    #[error("it ends in the middle")]
+    #[error("the stream is truncated")]
     Truncated,
-    #[error("a piece of it is of no kind that this release knows; use the newest kinfold")]
+    #[error("the stream has a record of an unknown kind; use the newest kinfold")]
     UnknownKind,
-    #[error("it names an item by no key")]
+    #[error("the stream has an invalid item key")]
     InvalidKey,
-    #[error("a piece of it is no {0}")]
+    #[error("the stream has an invalid {0}")]
     InvalidBody(&'static str),
     #[error("an item is damaged: {0}")]
     CorruptRow(#[from] RowDecodeError),

@@ -22,15 +22,12 @@ use crate::message::{Rejection, Response};
 
 /// Returns the rejection for a request that arrived after its deadline.
 pub(super) fn deadline_exceeded() -> Rejection {
-    Rejection::NotReady(
-        "the request came after its client's time was over, and nothing was done".into(),
-    )
+    Rejection::NotReady("the request arrived after its deadline, and nothing was done".into())
 }
 
 /// Returns the rejection for a write that was waiting when the process was paused.
 fn process_paused() -> Rejection {
-    let reason =
-        "it stood still for a while, and has done nothing of what it was asked before; ask again";
+    let reason = "the node was paused and discarded its queued requests; retry";
     Rejection::NotReady(reason.into())
 }
 

@@ -238,7 +238,7 @@ impl ItemCoordinator {
         }
         let table = io.cluster.table(item.table).ok_or(Rejection::NoSuchTable)?;
         if io.draining && !origin.is_client() {
-            return Err(Rejection::NotReady("it is shutting down".to_owned()));
+            return Err(Rejection::NotReady("the node is shutting down".to_owned()));
         }
         let readiness = io.cluster.readiness(io.now.monotonic_ms);
         readiness.map_err(Rejection::NotReady)?;

@@ -240,7 +240,7 @@ fn to_rejection(reply: ModuleResponse) -> Rejection {
         }
         ModuleResponse::Overloaded => Rejection::Overloaded,
         ModuleResponse::Quarantined(reason) => Rejection::Quarantined(reason),
-        ModuleResponse::Unresolved => failed("the reconciler declines to fold the siblings"),
-        ModuleResponse::Done { .. } => failed("the reconciler gave no state for the operation"),
+        ModuleResponse::Unresolved => failed("the reconciler declines to merge the siblings"),
+        ModuleResponse::Done { .. } => failed("the reconciler returned no state for the operation"),
     }
 }

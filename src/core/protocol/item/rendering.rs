@@ -231,7 +231,7 @@ pub(crate) fn merged_response(
         ModuleResponse::Failed(reason)
         | ModuleResponse::Rejected(reason)
         | ModuleResponse::BadOperation { reason, .. } => reason,
-        ModuleResponse::Overloaded => "too many folds wait on this node".to_owned(),
+        ModuleResponse::Overloaded => "too many merges are queued on this node".to_owned(),
         ModuleResponse::Quarantined(reason) => {
             format!("the reconciler is quarantined on this node: {reason}")
         }

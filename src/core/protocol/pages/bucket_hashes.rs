@@ -61,7 +61,7 @@ impl BucketHashQueries {
             primaries.contains(&io.me) && io.cluster.has_complete_replica(params.partition);
         let hashes = trees.buckets(params.partition, class).filter(|_| can_serve);
         let Some(hashes) = hashes.filter(|_| self.0.len() < MAX_CONCURRENT_QUERIES) else {
-            let reason = "it has no sums of this partition now; read its items".to_owned();
+            let reason = "no checksums are available for this partition; read its items".to_owned();
             return respond(io, request, Err(Rejection::NotReady(reason)));
         };
         let peers: Vec<NodeId> = primaries

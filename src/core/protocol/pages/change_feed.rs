@@ -568,7 +568,7 @@ impl FeedConsumer {
                 }
                 None => {
                     return Err(Rejection::NotReady(
-                        "no node that keeps the table's changes answers; try again".to_owned(),
+                        "no node that keeps the table's changes responds; try again".to_owned(),
                     ));
                 }
             }

@@ -88,7 +88,7 @@ impl PageRenderer {
         let waiting = std::mem::take(&mut self.merge_queue).into_iter();
         self.merges_in_flight.extend(waiting.map(|(index, set, _)| (index, set)));
         for index in self.merges_in_flight.keys().copied().collect::<Vec<_>>() {
-            let reason = "the reconciler did not answer in time".to_owned();
+            let reason = "the reconciler did not respond in time".to_owned();
             self.on_module_response(io, table, index, ModuleResponse::Failed(reason));
         }
     }

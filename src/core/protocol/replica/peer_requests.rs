@@ -194,14 +194,18 @@ impl PeerRequestHandler {
                     anti_entropy::differing_children(trees, partition, class, level, &nodes);
                 let response = match differing {
                     Some(differing) => Ok(AntiEntropyResponse::DifferingBranches(differing)),
-                    None => not_ready("its trees are being made from its rows"),
+                    None => not_ready("the replica is rebuilding its Merkle trees"),
                 };
                 send_response(io, sender, response);
             }
             AntiEntropyRequest::CompareLeaves { width, .. }
                 if width == 0 || width != trees.width() =>
             {
-                send_response(io, sender, not_ready("its trees have another width"));
+                send_response(
+                    io,
+                    sender,
+                    not_ready("the replica's Merkle trees have a different width"),
+                );
             }
             _ if is_full => send_response(io, sender, Err(Rejection::Overloaded)),
             AntiEntropyRequest::CompareLeaves {
@@ -280,7 +284,7 @@ impl PeerRequestHandler {
             AntiEntropyRequest::LegacyScan { partition, .. }
                 if !io.cluster.has_complete_replica(partition) =>
             {
-                send_response(io, sender, not_ready("it does not hold its data yet"));
+                send_response(io, sender, not_ready("the replica does not hold its data yet"));
             }
             AntiEntropyRequest::LegacyScan {
                 table,

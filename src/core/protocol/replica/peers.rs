@@ -21,11 +21,11 @@ pub(crate) fn reject_if_not_ready(io: &mut Io<'_>, message: &Message) -> Option<
         Message::Read { id, partition, .. }
             if !can_serve || !io.cluster.has_complete_replica(*partition) =>
         {
-            let response = Err(not_ready("it does not hold its data yet"));
+            let response = Err(not_ready("the replica does not hold its data yet"));
             Some(Message::ReadResponse { id: *id, response })
         }
         Message::Write { id, .. } if !can_serve => {
-            let response = Err(not_ready("it is not in the cluster"));
+            let response = Err(not_ready("the node is not in the cluster"));
             Some(Message::WriteResponse { id: *id, response })
         }
         Message::Write { id, partition, .. } if !io.cluster.has_partition(*partition) => {
@@ -33,7 +33,7 @@ pub(crate) fn reject_if_not_ready(io: &mut Io<'_>, message: &Message) -> Option<
             Some(Message::WriteResponse { id: *id, response })
         }
         Message::PeerRequest { id, request } if !can_serve => {
-            let response = request.reject(not_ready("it is not in the cluster"));
+            let response = request.reject(not_ready("the node is not in the cluster"));
             Some(Message::PeerResponse { id: *id, response })
         }
         _ => None,

@@ -19,7 +19,7 @@ pub fn submit(io: &mut Io<'_>, job: u64, call: OperationCall) -> Option<Operatio
     let failed =
         |reason: &str| Some(OperationResult::Failed(Rejection::NotReady(reason.to_owned())));
     let Some(table) = io.cluster.table(call.key.table()).cloned() else {
-        return failed("it does not know the table yet, or not any more");
+        return failed("the node does not know the table: it is new or was deleted");
     };
     let Some(module) = &table.module else {
         return failed("the table's reconciler has not arrived there yet");
@@ -74,7 +74,7 @@ pub fn to_operation_result(reply: ModuleResponse) -> OperationResult {
             OperationResult::Failed(Rejection::Quarantined(reason))
         }
         ModuleResponse::Unresolved | ModuleResponse::Done { .. } => {
-            failed("it gave no state for the operation")
+            failed("the module returned no state for the operation")
         }
     }
 }

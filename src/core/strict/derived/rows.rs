@@ -273,7 +273,8 @@ fn check_size_limits(derivation: &Derivation, key: &ItemKey, item: &Item) -> Res
     let bytes = item.value.len() + item.state.as_ref().map_or(0, Bytes::len);
     if derivation.history.is_some() && bytes > MAX_HISTORY_ITEM_BYTES {
         return Err(Rejection::ValueRejected(format!(
-            "state and value have more than {MAX_HISTORY_ITEM_BYTES} bytes, which a history does not take"
+            "state and value have more than {MAX_HISTORY_ITEM_BYTES} bytes, the limit for a \
+             table with history"
         )));
     }
     // A short value cannot contain an oversized field, so avoid parsing it twice.
@@ -282,7 +283,7 @@ fn check_size_limits(derivation: &Derivation, key: &ItemKey, item: &Item) -> Res
     indexes.try_for_each(|index| match index.entry_key(key, item) {
         Ok(_) => Ok(()),
         Err(pointer) => Err(Rejection::ValueRejected(format!(
-            "{pointer} has more than {MAX_FIELD_BYTES} bytes, which the index {} does not take",
+            "{pointer} has more than {MAX_FIELD_BYTES} bytes, the limit for the index {}",
             index.name
         ))),
     })

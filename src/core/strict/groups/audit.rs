@@ -250,8 +250,9 @@ impl RaftGroups {
         for node_mismatches in confirmed.chunk_by(|one, other| one.0 == other.0) {
             let (node, key) = node_mismatches[0];
             self.ctx.log_fault(format!(
-                "copies of strict items differ: in partition {}, node {node} does not have {} rows as \
-                 this node has them, first {key:?}; see \"Copies differ\" in docs/operating.md",
+                "replicas of strict items differ: in partition {}, node {node} has {} rows that \
+                 differ from this node's, first {key:?}; see \"Replicas differ\" in \
+                 docs/troubleshooting.md",
                 partition.0,
                 node_mismatches.len()
             ));

@@ -235,14 +235,14 @@ impl RaftGroups {
         }
         if let Some(corruption) = &self.bootstrap_error {
             return Some(Rejection::NotReady(format!(
-                "its store cannot read what it knows of the founding of strict tables ({corruption}); \
-                 give the node an empty data directory, and it gets its copies from the others"
+                "failed to read the bootstrap state of strict tables ({corruption}); give the \
+                 node an empty data directory, and it is rebuilt from its peers"
             )));
         }
         let (promised, total) = self.bootstrap.progress();
         Some(Rejection::NotReady(format!(
-            "strict tables begin when all nodes of the cluster have agreed to it, and {promised} of \
-             {total} have; start the others, or remove them from the cluster"
+            "strict tables are bootstrapped when all nodes of the cluster have agreed to it, and \
+             {promised} of {total} have; start the others, or remove them from the cluster"
         )))
     }
 }

@@ -350,8 +350,8 @@ impl RaftGroups {
         let count = local_resets.count();
         if count > 0 {
             self.ctx.log_fault(format!(
-                "{count} partitions of strict tables go on with what this node has, without the members \
-                 that they had: their last writes may be missing"
+                "{count} partitions of strict tables were recovered from this node's data, \
+                 without their previous members: their last writes may be missing"
             ));
         }
         self.start_groups();

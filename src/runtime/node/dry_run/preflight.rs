@@ -145,8 +145,8 @@ impl Node {
             tokio::time::timeout(PREFLIGHT_LOCK_TIMEOUT, self.preflight_lock.lock()).await;
         let _guard = lock_result.map_err(|_| {
             AdminError::Busy(
-                "other changes are being tried on this node, and nothing was changed; try again, \
-                 or ask another node",
+                "other changes are being validated on this node, and nothing was changed; try \
+                 again, or use another node",
             )
         })?;
         let count = changes.len() as u32;

@@ -108,7 +108,7 @@ impl Node {
             }
             tokio::time::sleep(INTENT_POLL_INTERVAL).await;
         }
-        let reason = "some transactions are not finished, since nodes of their items are away";
+        let reason = "some transactions are not finished, since nodes of their items are down";
         Err(Rejection::NotReady(reason.to_owned()))
     }
 

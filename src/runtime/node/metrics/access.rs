@@ -21,7 +21,7 @@ impl UnauthorizedCounter {
         let counter = LabelledMetric::default();
         registry.register(
             "insufficient_keys",
-            "Requests without a key that allows them, served or refused",
+            "Unauthorized requests, served or rejected",
             counter.clone(),
         );
         UnauthorizedCounter(counter)

@@ -77,7 +77,7 @@ impl RequestMetrics {
         registry.register("requests", "HTTP requests answered", totals.clone());
         let seconds =
             LabelledMetric::<KindLabels, Histogram>::new_with_constructor(super::latency_histogram);
-        registry.register("request_seconds", "How long HTTP requests took", seconds.clone());
+        registry.register("request_seconds", "HTTP request latency", seconds.clone());
         RequestMetrics { totals, seconds, cached: Default::default() }
     }
 

@@ -47,7 +47,7 @@ pub fn node_metrics(state: &NodeState) -> Vec<MetricFamily> {
         ),
         gauge(
             "kinfold_ready",
-            "Whether load balancers are to send clients here",
+            "Whether the node is ready for client traffic",
             u64::from(*is_ready),
         ),
         labelled_gauge(
@@ -57,12 +57,12 @@ pub fn node_metrics(state: &NodeState) -> Vec<MetricFamily> {
         ),
         gauge(
             "kinfold_under_replicated_partitions",
-            "Partitions with fewer live copies than there should be, as this node sees it",
+            "Under-replicated partitions, as seen from this node",
             cluster.under_replicated,
         ),
         labelled_gauge(
             "kinfold_transfer_partitions_left",
-            "Partitions that this node is still to be filled with, by who fills it",
+            "Partitions that this node has yet to receive, by source",
             transfers.collect(),
         ),
         labelled_gauge(
@@ -79,14 +79,14 @@ pub fn process_metrics() -> Vec<MetricFamily> {
     let mut add = |name, help, value: Option<u64>| {
         families.extend(value.map(|value| gauge(name, help, value)));
     };
-    add("process_resident_memory_bytes", "How much memory the process has", resident_bytes());
+    add("process_resident_memory_bytes", "Memory used by the process", resident_bytes());
     let files = std::fs::read_dir("/proc/self/fd").ok();
     add(
         "process_open_fds",
         "Files and connections that the process has open",
         files.map(|files| files.count() as u64),
     );
-    add("process_max_fds", "How many it may have open", max_open_files());
+    add("process_max_fds", "Maximum number of open files and connections", max_open_files());
     families
 }
 

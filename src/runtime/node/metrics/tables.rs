@@ -121,7 +121,7 @@ impl TableMetrics {
         });
         let lag = MetricFamily {
             name: "kinfold_changes_behind_seconds",
-            help: "How old the last change was that a reader was given while more followed",
+            help: "Change feed lag: age of the last change returned while more were pending",
             samples: MetricSamples::Gauge(lag.collect()),
         };
         [usage, lag]

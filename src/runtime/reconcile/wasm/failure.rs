@@ -11,11 +11,11 @@ pub const MAX_REASON_CHARS: usize = 300;
 /// The reason that a binary cannot be loaded as a reconciler module.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InvalidModule {
-    #[error("the module has {size} bytes, more than the {limit} that are taken")]
+    #[error("the module has {size} bytes, more than the {limit} allowed")]
     TooLarge { size: u64, limit: u64 },
     #[error("this is neither a WebAssembly component nor a core module")]
     NotWasm,
-    #[error("the core module cannot be made a component: {0}")]
+    #[error("the core module cannot be converted to a component: {0}")]
     NotEncodable(String),
     #[error("the module does not compile: {0}")]
     NotCompilable(String),
@@ -23,11 +23,11 @@ pub enum InvalidModule {
     ForbiddenImport(String),
     #[error("the module does not export {0}")]
     MissingExport(&'static str),
-    #[error("the export {export} is not as in wit/reconciler.wit: {reason}")]
+    #[error("the export {export} does not match wit/reconciler.wit: {reason}")]
     MistypedExport { export: String, reason: String },
     #[error("the module cannot describe itself: {0}")]
     DescribeFailed(CallError),
-    #[error("{limit} modules are loaded already, as many as a node keeps; delete some reconcilers")]
+    #[error("{limit} modules are loaded already, the limit per node; delete some reconcilers")]
     TooManyModules { limit: usize },
 }
 

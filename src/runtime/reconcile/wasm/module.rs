@@ -291,7 +291,7 @@ impl ExportedInterface<'_> {
             .and_then(|(_, instance)| self.component.get_export(Some(&instance), name));
         let (item, index) = found.ok_or_else(|| mistyped("it is missing".to_owned()))?;
         let ComponentItem::ComponentFunc(func) = item else {
-            return Err(mistyped("it is no function".to_owned()));
+            return Err(mistyped("not a function".to_owned()));
         };
         self.typecheck::<Params, Return>(&func)
             .map_err(|error| mistyped(to_single_line(&format!("{error:#}"))))?;

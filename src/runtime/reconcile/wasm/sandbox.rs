@@ -463,7 +463,9 @@ impl Sandbox {
         check_size(view.body.len(), max_output_bytes)?;
         let fits = view.content_type.len() <= MAX_CONTENT_TYPE_BYTES;
         if !fits || view.content_type.chars().any(char::is_control) {
-            return Err(CallError::Malformed("the view's content type is no header".to_owned()));
+            return Err(CallError::Malformed(
+                "the view's content type is not a valid header value".to_owned(),
+            ));
         }
         Ok(RenderedView { body: view.body.into(), content_type: view.content_type.into() })
     }
@@ -514,7 +516,7 @@ impl Sandbox {
 }
 
 fn not_a_data_type() -> CallError {
-    CallError::Malformed("the module is no data type: it takes no operations".to_owned())
+    CallError::Malformed("the module is not a data type: it takes no operations".to_owned())
 }
 
 fn check_size(size: usize, limit_bytes: u64) -> Result<(), CallError> {

@@ -333,9 +333,8 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
         }
         Ok(Err(CallError::OutputTooLarge { limit_bytes })) if has_large_input(request) => {
             let text = format!(
-                "the item would have more than {limit_bytes} bytes, the most that its table takes \
-                 (max_value_bytes); write a smaller value in the place of its versions, or have the \
-                 table take more"
+                "the item would have more than {limit_bytes} bytes, the table's limit \
+                 (max_value_bytes); replace its siblings with a smaller value, or raise the limit"
             );
             match request.operation {
                 Some(_) => bad_operation(text, false),

@@ -59,9 +59,7 @@ const PERCENT_ENCODE_SET: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 /// The reason for rejecting a peer handshake.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HandshakeError {
-    #[error(
-        "this path is for peers: ask with `Connection: Upgrade` and `Upgrade: {PEER_PROTOCOL}`"
-    )]
+    #[error("this path is for peers: send `Connection: Upgrade` and `Upgrade: {PEER_PROTOCOL}`")]
     NotAnUpgrade,
     #[error("the handshake lacks a readable header {0}")]
     BadHeader(&'static str),
@@ -80,7 +78,7 @@ pub enum HandshakeError {
          own seeds, and give every node a name of its own"
     )]
     DuplicateNodeName(Arc<str>),
-    #[error("this node has as many incoming peers as it takes; try again shortly")]
+    #[error("this node is at its limit of inbound peer connections; try again shortly")]
     TooManyPeers,
     #[error("this node is shutting down")]
     ShuttingDown,
@@ -92,10 +90,10 @@ pub enum HandshakeError {
 fn upgrade_advice(peer: &str, remote: &[u32], local: &[u32]) -> String {
     match (remote.iter().max(), local.iter().min()) {
         (Some(newest), Some(oldest)) if newest < oldest => format!(
-            "the cluster uses what came with kinfold {}: upgrade node {peer}",
+            "the cluster uses features of kinfold {}: upgrade node {peer}",
             release_name(*oldest)
         ),
-        _ => "the cluster uses what came with a newer release: upgrade this node".to_owned(),
+        _ => "the cluster uses features of a newer release: upgrade this node".to_owned(),
     }
 }
 

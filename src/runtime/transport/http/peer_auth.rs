@@ -83,7 +83,7 @@ impl ConnectionAuth {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PeerAuthError {
     #[error(
-        "{peer} does not prove that it holds the cluster's secret: give its config the same \
+        "{peer} did not authenticate with the cluster's secret: give its config the same \
          secret_file under [access]"
     )]
     Unauthenticated { peer: String },
@@ -313,7 +313,7 @@ fn challenge(
     let proofs = transcript.with_hmac_input(ACCEPTOR_ROLE, |parts| secrets.sign(parts));
     let proofs: Vec<String> = proofs.iter().map(|proof| HEXLOWER.encode(proof)).collect();
     let proofs = HeaderValue::from_str(&proofs.join(",")).expect("hex is ASCII");
-    let detail = "peers prove that they hold the cluster's secret; this node just did";
+    let detail = "peers must authenticate with the cluster's secret; this node has done so";
     let mut response = problem(StatusCode::UNAUTHORIZED, "proof_needed", detail);
     let headers = response.headers_mut();
     headers.extend(local_headers);

@@ -49,7 +49,7 @@ impl EntryFields<'_> {
                 let options = options()?;
                 if options.precondition.condition == Condition::None {
                     return Err(Problem::bad_request(
-                        "a check has what it looks for: if_match with an etag or \"*\", or \
+                        "a check requires a condition: if_match with an etag or \"*\", or \
                          if_none_match with \"*\"",
                     ));
                 }

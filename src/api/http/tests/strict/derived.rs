@@ -176,8 +176,8 @@ async fn invalid_index_requests_are_rejected_without_side_effects() {
         ("one/null", "a string, a number or a boolean"),
         ("one", "needs a value"),
         ("one/1?start=1", "no second field"),
-        ("one/1?partition_key=a", "leave partition_key out"),
-        ("within/1", "name one with ?partition_key="),
+        ("one/1?partition_key=a", "omit partition_key"),
+        ("within/1", "specify one with ?partition_key="),
         ("within/1?partition_key=a&prefix=1", "only a string"),
     ] {
         let rejected = server.get(&format!("{ORDERS_PATH}/indexes/{query}")).await;

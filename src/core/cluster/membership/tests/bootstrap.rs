@@ -86,7 +86,7 @@ fn only_first_seed_bootstraps() {
     network.stop("c");
     network.run_until(130_000);
     let not_ready = network.node("d").is_ready(network.now_ms()).unwrap_err().to_string();
-    assert!(not_ready.contains("no seed answers: a:1, b:1, c:1"), "{not_ready}");
+    assert!(not_ready.contains("no seed responds: a:1, b:1, c:1"), "{not_ready}");
 }
 
 #[test]

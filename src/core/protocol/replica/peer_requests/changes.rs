@@ -31,12 +31,14 @@ impl PeerRequestHandler {
         let has_change_feed = table.is_some_and(|table| table.definition.changes.is_some());
         let mut partitions = query.partitions.iter();
         let rejection = if !has_change_feed {
-            Some(Rejection::NotReady("it does not keep the table's changes yet".to_owned()))
+            Some(Rejection::NotReady(
+                "the replica does not keep the table's changes yet".to_owned(),
+            ))
         } else if !partitions.all(|partition| io.cluster.has_complete_replica(partition)) {
-            Some(Rejection::NotReady("it does not hold its data yet".to_owned()))
+            Some(Rejection::NotReady("the replica does not hold its data yet".to_owned()))
         } else if io.is_disk_full() {
             Some(Rejection::NotReady(
-                "its disk is full, so it lacks changes that others have".to_owned(),
+                "the replica's disk is full, so it lacks changes that others have".to_owned(),
             ))
         } else if self.pending_scans >= MAX_PENDING_SCANS && sender.0 != io.me {
             Some(Rejection::Overloaded)

@@ -31,7 +31,7 @@ impl PeerRequestHandler {
         let partition = scan_request.partition;
         let rejection = if !io.cluster.has_complete_replica(partition) {
             // The partition is being rebuilt, so a row not copied yet would be reported as absent.
-            Some(Rejection::NotReady("it does not hold its data yet".to_owned()))
+            Some(Rejection::NotReady("the replica does not hold its data yet".to_owned()))
         } else if self.pending_scans >= MAX_PENDING_SCANS && sender.0 != io.me {
             Some(Rejection::Overloaded)
         } else {

@@ -101,13 +101,13 @@ impl StoreOptions {
 /// An error that prevents the store from opening.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("cannot use {path}: {source}; see to the disk and its permissions, then start again")]
+    #[error("cannot use {path}: {source}; check the disk and its permissions, then start again")]
     Io { path: PathBuf, source: io::Error },
     #[error("{path} is in use by another process")]
     InUse { path: PathBuf },
     #[error("{path}: {source}{}", remedy(source))]
     Sqlite { path: PathBuf, source: rusqlite::Error },
-    #[error("{path} is a database of something else")]
+    #[error("{path} is not a kinfold database")]
     NotKinfoldDatabase { path: PathBuf },
     #[error(
         "{path} was written by a later release (schema {found}; this one knows {known}); start that release"
@@ -115,7 +115,7 @@ pub enum OpenError {
     NewerSchema { path: PathBuf, found: i64, known: i64 },
     #[error(
         "{path} is missing, and with it the items that it held: mount or restore it. If it is \
-         lost, make an empty file {mark}, and it is begun anew for the peers to fill"
+         lost, create an empty file {mark}, and the database is recreated and rebuilt from peers"
     )]
     MissingFile { path: PathBuf, mark: PathBuf },
     #[error("{path} belongs to another store than the files beside it")]
@@ -127,15 +127,15 @@ pub enum OpenError {
 /// Returns the remedy to append to a disk or permission error, or an empty string for other errors.
 fn remedy(error: &rusqlite::Error) -> &'static str {
     match error.sqlite_error_code() {
-        Some(ErrorCode::DiskFull) => "; nothing was changed: make room, then start again",
+        Some(ErrorCode::DiskFull) => "; nothing was changed: free disk space, then start again",
         Some(
             ErrorCode::SystemIoFailure
             | ErrorCode::CannotOpen
             | ErrorCode::ReadOnly
             | ErrorCode::PermissionDenied,
         ) => {
-            "; nothing was changed: see to the disk, how it is mounted and to whom the file \
-             belongs, then start again"
+            "; nothing was changed: check the disk, its mount options and the file's owner, then \
+             start again"
         }
         _ => "",
     }

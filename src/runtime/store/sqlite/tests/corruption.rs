@@ -360,7 +360,7 @@ fn io_error_is_not_treated_as_corruption() {
     fs::create_dir(&original_path).expect("makes");
     let rejected = SqliteStore::open(options(dir.path(), 2, 8)).err();
     let message = rejected.expect("no file is there").to_string();
-    assert!(message.contains("see to the disk"), "{message}");
+    assert!(message.contains("check the disk"), "{message}");
     assert_eq!(quarantined_files(&dir), Vec::<String>::new());
     fs::remove_dir(&original_path).expect("removes");
     fs::rename(&backup_path, &original_path).expect("moves back");

@@ -87,7 +87,7 @@ fn migration_on_full_disk_leaves_file_unchanged() {
         ..options(dir.path(), 1, 8)
     };
     let rejected = SqliteStore::open(full).err().expect("the disk is full").to_string();
-    assert!(rejected.contains("make room, then start again"), "{rejected}");
+    assert!(rejected.contains("free disk space, then start again"), "{rejected}");
     assert_eq!(query_integer(&dir, "PRAGMA user_version"), 1);
     assert_all_items_readable(&open(&dir, 1));
 }
