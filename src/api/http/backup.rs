@@ -92,26 +92,26 @@ impl Endpoint {
     "tags": ["backups"], "operationId": "readCopies",
     "summary": "Read stored items, a page at a time, as `kinfold backup` does",
     "description": [
-      "Goes at the background's pace. The last piece of a page has the cursor of the next."
+      "Throttled as background work. A page's last record has the next page's cursor."
     ],
     "parameters": [
       "segment", "cursor",
       {
         "name": "states", "in": "query",
-        "description": "Say only which items are there, and in which state.",
+        "description": "Return only which items exist, and in which state.",
         "schema": {"type": "boolean", "default": false}
       },
       {
         "name": "sums", "in": "query",
         "description": [
-          "Say what the partitions add up to, as far as this node is one of their owners."
+          "Return the checksums of the partitions for which this node is a primary."
         ],
         "schema": {"type": "boolean", "default": false}
       },
       "r", "quorum", "timeout_ms",
       {
         "name": "background", "in": "query",
-        "description": "Whether the requests of clients go first.",
+        "description": "Whether the requests of clients have priority.",
         "schema": {"type": "boolean", "default": true}
       }
     ],
@@ -128,20 +128,20 @@ impl Endpoint {
       "segment", "cursor",
       {
         "name": "states", "in": "query",
-        "description": "Say only which items are there, and in which state.",
+        "description": "Return only which items exist, and in which state.",
         "schema": {"type": "boolean", "default": false}
       },
       "r", "quorum", "timeout_ms",
       {
         "name": "background", "in": "query",
-        "description": "Whether the requests of clients go first.",
+        "description": "Whether the requests of clients have priority.",
         "schema": {"type": "boolean", "default": true}
       }
     ],
     "requestBody": {"required": true, "content": {"application/vnd.kinfold.copies": {}}},
     "responses": {
       "200": {
-        "description": "Those that are there.",
+        "description": "The items that exist.",
         "content": {"application/vnd.kinfold.copies": {}}
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
@@ -151,9 +151,9 @@ impl Endpoint {
   },
   "put": {
     "tags": ["backups"], "operationId": "storeCopies",
-    "summary": "Bring items to a table that is being filled",
+    "summary": "Import items into a table that is being restored",
     "description": [
-      "May be sent again. In a strict table, an item without versions is deleted."
+      "Safe to retry. In a strict table, an item without versions is deleted."
     ],
     "parameters": [
       "w", "quorum", "timeout_ms",
@@ -164,7 +164,7 @@ impl Endpoint {
       },
       {
         "name": "background", "in": "query",
-        "description": "Whether the requests of clients go first.",
+        "description": "Whether the requests of clients have priority.",
         "schema": {"type": "boolean", "default": true}
       }
     ],

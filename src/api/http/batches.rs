@@ -73,8 +73,8 @@ impl Endpoint {
     "tags": ["items"], "operationId": "batch",
     "summary": "Send many requests for items at once",
     "description": [
-      "They share their way to the owners and their commits. Not all or none: each has its own",
-      "answer. An item may come once."
+      "The requests share round trips and commits. A batch is not atomic: each has its own",
+      "response. An item may appear only once."
     ],
     "parameters": ["timeout_ms", "Kinfold-Attempt", "Kinfold-Sent"],
     "requestBody": {"required": true, "content": {"application/json": "Batch"}},
@@ -135,13 +135,13 @@ impl Endpoint {
         "content_type": {
           "type": "string",
           "description": [
-            "application/json, or application/octet-stream with value_base64, unless you say",
+            "application/json, or application/octet-stream with value_base64, unless set",
             "so."
           ]
         },
         "expires": {
           "type": "string",
-          "description": "When it ends: a span with its unit, a time or never.",
+          "description": "The TTL: a duration with its unit, a time or never.",
           "examples": ["30d"]
         }
       }
@@ -162,7 +162,7 @@ impl Endpoint {
         "if_match": {"$ref": "BatchIfMatch"}, "if_none_match": {"$ref": "BatchIfNoneMatch"},
         "expires": {
           "type": "string",
-          "description": "When it ends: a span with its unit, a time or never.",
+          "description": "The TTL: a duration with its unit, a time or never.",
           "examples": ["30d"]
         }
       },
@@ -188,7 +188,7 @@ impl Endpoint {
     },
     "BatchAnswer": {
       "like": "ListedItem",
-      "description": "What the request alone would have been answered.",
+      "description": "The status that the request would have on its own.",
       "properties": {
         "status": {"type": "integer"}, "code": {"type": "string"}, "detail": {"type": "string"},
         "stored": {"type": "string", "enum": ["no", "maybe"]}

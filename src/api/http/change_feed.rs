@@ -80,18 +80,18 @@ impl Endpoint {
             "/v1/tables/{table}/changes",
             r#"{
   "get": {
-    "tags": ["items"], "operationId": "listChanges", "summary": "Tell which items changed",
+    "tags": ["items"], "operationId": "listChanges", "summary": "Read the change feed",
     "description": [
-      "Each as it is now, in no order that says anything; an item that changed twice comes",
-      "once. Every write that was acknowledged since the cursor was made comes, or a later",
+      "Returns current states, in no defined order; an item that changed twice appears",
+      "once. Every write that was acknowledged since the cursor was issued appears, or a later",
       "state that covers it."
     ],
     "parameters": [
       {
         "name": "cursor", "in": "query",
         "description": [
-          "Where another answer ended; `start` for the oldest change that is kept. Without one",
-          "only the cursor comes, of what changes from now on."
+          "The cursor of an earlier response, or `start` for the oldest retained change. Without one,",
+          "only a cursor for future changes is returned."
         ],
         "schema": {"type": "string"}
       },
@@ -99,18 +99,18 @@ impl Endpoint {
         "name": "every", "in": "query", "schema": {"type": "boolean", "default": false},
         "description": [
           "Every change from the `history` of a strict table, with the item before it. The changes of an",
-          "item come in their order. Cursors go with this parameter as they came."
+          "item are ordered. A cursor is only valid with the value of this parameter that produced it."
         ]
       },
       {
-        "name": "limit", "in": "query", "description": "How many items come at most.",
+        "name": "limit", "in": "query", "description": "Maximum number of items.",
         "schema": {"type": "integer", "minimum": 0, "maximum": 1000, "default": 100}
       },
       {
         "name": "wait", "in": "query",
         "description": [
-          "For how long to wait for a change, up to a minute, like 30s. As x-ndjson the answer",
-          "goes on without an end."
+          "How long to wait for a change, up to a minute, like 30s. As x-ndjson the response",
+          "streams indefinitely."
         ],
         "schema": {"type": "string", "default": "0s"}
       }
@@ -137,15 +137,15 @@ impl Endpoint {
       "type": "object",
       "properties": {
         "items": {"type": "array", "items": {"$ref": "ChangedItem"}},
-        "cursor": {"type": "string", "description": "Where to go on."}
+        "cursor": {"type": "string", "description": "The cursor to resume from."}
       },
       "required": ["items", "cursor"]
     },
     "ChangedItem": {
       "like": "ListedItem",
       "properties": {
-        "deleted": {"type": "boolean", "description": "It is gone; there is no value then."},
-        "expired": {"type": "boolean", "description": "It is gone because its time was over."},
+        "deleted": {"type": "boolean", "description": "The item was deleted and has no value."},
+        "expired": {"type": "boolean", "description": "The item expired."},
         "old": {"$ref": "ListedItem"},
         "transaction": {"type": "string", "description": "The same for all changes of one transaction."}
       }

@@ -54,14 +54,14 @@ impl Endpoint {
         "node": {"type": "string"},
         "cluster": {
           "type": ["string", "null"],
-          "description": "The cluster's id, which it got when it was born."
+          "description": "The cluster's id, assigned at bootstrap."
         },
         "partitions": {"type": "integer", "description": "How many partitions the ring has."},
         "layout_version": {"type": "integer"},
         "layout_read": {
           "type": "integer",
           "description": [
-            "The version that reads go by; less than `layout_version` while data moves."
+            "The version that reads use; less than `layout_version` while data moves."
           ]
         },
         "members": {
@@ -79,7 +79,7 @@ impl Endpoint {
               "hints": {"type": "integer"}, "clock_offset_us": {"type": ["integer", "null"]},
               "access": {
                 "type": "string", "enum": ["off", "warn", "enforce"],
-                "description": "What becomes of requests without a key there."
+                "description": "How the member handles unauthenticated requests."
               },
               "secrets": {
                 "type": "array", "items": {"type": "string"},
@@ -92,7 +92,7 @@ impl Endpoint {
         },
         "under_replicated": {"type": "integer"}, "strays": {"type": "integer"},
         "transfers": {
-          "type": "array", "description": "What this node is being filled with.",
+          "type": "array", "description": "The data being transferred to this node.",
           "items": {
             "type": "object",
             "properties": {
@@ -103,11 +103,11 @@ impl Endpoint {
         },
         "strict": {
           "type": "object",
-          "description": "How strict tables are in the whole cluster, if there are any.",
+          "description": "Cluster-wide health of strict tables, if there are any.",
           "properties": {
             "says": {
               "type": "array", "items": {"type": "string"},
-              "description": "What is wrong, in words; empty while nothing is."
+              "description": "Descriptions of current problems; empty when healthy."
             },
             "unwritable": {"$ref": "Lacking"}, "under_replicated": {"$ref": "Lacking"}
           },
@@ -122,8 +122,8 @@ impl Endpoint {
     "Lacking": {
       "type": "object",
       "description": [
-        "Partitions of strict tables that lack copies: `missing` nodes are away, `empty` ones are",
-        "being filled or have lost their copies."
+        "Partitions of strict tables that lack replicas: `missing` nodes are down, `empty` ones are",
+        "being rebuilt or have lost their data."
       ],
       "properties": {
         "partitions": {"type": "array", "items": {"type": "integer"}},
@@ -201,12 +201,12 @@ impl Endpoint {
             r#"{
   "post": {
     "tags": ["cluster"], "operationId": "leaveCluster",
-    "summary": "Let this node leave the cluster",
+    "summary": "Decommission this node",
     "responses": {
       "202": {
         "description": [
-          "Decided, durable and under way: the node hands over its data, serves until that is",
-          "done, and then answers `not_ready`."
+          "Durable and in progress: the node hands over its data, serves until that is",
+          "done, and then returns `not_ready`."
         ],
         "content": {
           "application/json": {
@@ -215,7 +215,7 @@ impl Endpoint {
               "node": {"type": "string"}, "status": {"const": "leaving"},
               "warnings": {
                 "type": "array", "items": {"type": "string"},
-                "description": "Tables that want more nodes than stay."
+                "description": "Tables that need more nodes than remain."
               }
             },
             "required": ["node", "status"]
@@ -260,10 +260,10 @@ impl Endpoint {
             r#"{
   "post": {
     "tags": ["cluster"], "operationId": "drainNode",
-    "summary": "Send clients to other nodes, and serve whoever still comes",
+    "summary": "Drain this node; requests that still arrive are served",
     "responses": {
       "200": {
-        "description": "In force until it is taken back, or the node restarts.",
+        "description": "In effect until it is cancelled or the node restarts.",
         "content": {
           "application/json": {
             "type": "object",
@@ -278,8 +278,8 @@ impl Endpoint {
     }
   },
   "delete": {
-    "like": "post", "operationId": "endDrain", "summary": "Have clients come again",
-    "responses": {"200": {"description": "Clients may come again."}}
+    "like": "post", "operationId": "endDrain", "summary": "Stop draining this node",
+    "responses": {"200": {"description": "The node is no longer draining."}}
   }
 }"#,
         )],
@@ -407,7 +407,7 @@ impl Endpoint {
             "/v1/cluster/ring",
             r#"{
   "get": {
-    "tags": ["cluster"], "operationId": "getRing", "summary": "Show which nodes own what",
+    "tags": ["cluster"], "operationId": "getRing", "summary": "Show partition ownership",
     "responses": {
       "200": {
         "description": "As seen from this node.", "content": {"application/json": "WholeRing"}
@@ -422,7 +422,7 @@ impl Endpoint {
         "node": {"type": "string", "description": "Who answers."},
         "cluster": {"type": "string", "description": "The id of the cluster."},
         "layout": {
-          "type": "integer", "description": "The version of the layout that reads go by."
+          "type": "integer", "description": "The version of the layout that reads use."
         },
         "partitions": {
           "type": "integer",
@@ -442,7 +442,7 @@ impl Endpoint {
         "owners": {
           "type": "array",
           "description": [
-            "For each partition its owners, by their place in `nodes`, the preferred one",
+            "For each partition its primaries, by index in `nodes`, the preferred one",
             "first."
           ],
           "items": {"type": "array", "items": {"type": "integer"}}
@@ -495,7 +495,7 @@ impl Endpoint {
             "/v1/cluster/ring/{table}/{partition_key}",
             r#"{
   "get": {
-    "tags": ["cluster"], "operationId": "getPlacement", "summary": "Show where an item lies",
+    "tags": ["cluster"], "operationId": "getPlacement", "summary": "Locate an item's replicas",
     "responses": {
       "200": {
         "description": "As seen from this node.", "content": {"application/json": "Ring"}

@@ -124,10 +124,10 @@ impl Endpoint {
                 "/console",
                 r#"{
   "get": {
-    "tags": ["node"], "operationId": "getConsole", "summary": "The console: a page for people",
+    "tags": ["node"], "operationId": "getConsole", "summary": "The web console",
     "responses": {
       "200": {"description": "HTML.", "content": {"text/html": {"type": "string"}}},
-      "304": {"description": "The browser has it: `If-None-Match` names its `ETag`."},
+      "304": {"description": "Not modified: `If-None-Match` matches the `ETag`."},
       "400": "BadRequest"
     }
   }
@@ -146,7 +146,7 @@ impl Endpoint {
           "image/svg+xml": {"type": "string"}
         }
       },
-      "304": {"description": "The browser has it: `If-None-Match` names its `ETag`."},
+      "304": {"description": "Not modified: `If-None-Match` matches the `ETag`."},
       "400": "BadRequest", "404": "NotFound"
     }
   }

@@ -38,7 +38,7 @@ impl Endpoint {
             "/healthz",
             r#"{
   "get": {
-    "tags": ["node"], "operationId": "getHealth", "summary": "Whether the process lives",
+    "tags": ["node"], "operationId": "getHealth", "summary": "Liveness check",
     "responses": {
       "200": {"description": "It does.", "content": {"text/plain": {"type": "string"}}},
       "400": "BadRequest"
@@ -69,7 +69,7 @@ impl Endpoint {
             "/readyz",
             r#"{
   "get": {
-    "tags": ["node"], "operationId": "getReadiness", "summary": "Whether the node serves",
+    "tags": ["node"], "operationId": "getReadiness", "summary": "Readiness check",
     "responses": {
       "200": {"description": "It does.", "content": {"text/plain": {"type": "string"}}},
       "400": "BadRequest", "503": "Unavailable"
@@ -118,7 +118,7 @@ impl Endpoint {
             "/metrics",
             r#"{
   "get": {
-    "tags": ["node"], "operationId": "getMetrics", "summary": "Figures for Prometheus",
+    "tags": ["node"], "operationId": "getMetrics", "summary": "Prometheus metrics",
     "responses": {
       "200": {
         "description": [

@@ -43,7 +43,7 @@ impl Endpoint {
                 "/v1/tables/{table}/indexes/{index}/{value}",
                 r#"{
   "get": {
-    "tags": ["items"], "operationId": "lookUp", "summary": "List the items that have a value in a field",
+    "tags": ["items"], "operationId": "lookUp", "summary": "Query a secondary index",
     "description": [
       "In the order of the index's second field, then of their keys. An index across partitions follows",
       "writes within a second, and with keys_only gives nothing but keys."
@@ -56,21 +56,21 @@ impl Endpoint {
       },
       {
         "name": "prefix", "in": "query", "schema": {"type": "string"},
-        "description": "The field that sorts begins with this string, written as JSON."
+        "description": "The sort field begins with this string, written as JSON."
       },
       {
         "name": "start", "in": "query", "schema": {"type": "string"},
-        "description": "It is this JSON value, or a later one."
+        "description": "Inclusive lower bound, as JSON."
       },
       {
         "name": "end", "in": "query", "schema": {"type": "string"},
-        "description": "It comes before this JSON value."
+        "description": "Exclusive upper bound, as JSON."
       },
-      {"name": "reverse", "in": "query", "schema": {"type": "boolean"}, "description": "The last one first."}
+      {"name": "reverse", "in": "query", "schema": {"type": "boolean"}, "description": "Descending order."}
     ],
     "responses": {
       "200": {
-        "description": "A page, or all items as x-ndjson, as of a list.",
+        "description": "A page, or all items as x-ndjson, as for a scan.",
         "content": {"application/json": "ItemPage", "application/x-ndjson": {"type": "string"}}
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",

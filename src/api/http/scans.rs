@@ -111,7 +111,7 @@ impl Endpoint {
         "cursor": {
           "type": ["string", "null"],
           "description": [
-            "Where to go on; null when nothing follows. A page may be empty and have one."
+            "The next page's cursor; null when nothing follows. A page may be empty and have one."
           ]
         }
       },
@@ -136,16 +136,16 @@ impl Endpoint {
         "conflict": {
           "type": "array", "items": {"$ref": "Version"},
           "description": [
-            "Instead of a value: siblings that nothing folded, or all with siblings=true."
+            "Instead of a value: unmerged siblings, or all with siblings=true."
           ]
         },
-        "reason": {"type": "string", "description": "Why the reconciler did not fold them."},
+        "reason": {"type": "string", "description": "Why the reconciler did not merge them."},
         "context": {"type": "string"}, "etag": {"type": "string"},
         "siblings": {"type": "integer", "description": "How many went into the value."},
         "version": {"type": "integer", "description": "Of an item in a strict table."},
         "written_at": {"type": "string", "format": "date-time"},
         "expires": {
-          "type": "string", "format": "date-time", "description": "When it ends, if it does."
+          "type": "string", "format": "date-time", "description": "The expiry time, if any."
         }
       },
       "description": "All but the keys of an index across partitions have context and etag."

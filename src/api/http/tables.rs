@@ -117,14 +117,14 @@ impl Endpoint {
     }
   },
   "put": {
-    "tags": ["tables"], "operationId": "putTable", "summary": "Make or change a table",
+    "tags": ["tables"], "operationId": "putTable", "summary": "Create or change a table",
     "requestBody": {"required": true, "content": {"application/json": "Table"}},
     "responses": {
       "200": {"description": "Changed.", "content": {"application/json": "TableWithWarnings"}},
       "201": {"description": "Made.", "content": {"application/json": "TableWithWarnings"}},
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "409": [
-        "`needs_confirm`: clients would not get what they get now of some item,",
+        "`needs_confirm`: the change would alter the read result of an item,",
         "`nodes_too_old`"
       ],
       "413": "`too_large`", "415": "`unsupported_media_type`", "422": "`invalid_table`",
@@ -158,7 +158,7 @@ impl Endpoint {
         "name": {"type": "string"},
         "folds_with": {
           "type": ["object", "null"], "readOnly": true,
-          "description": "What folds the siblings now; in the answer to a GET of one table.",
+          "description": "The current merge module; in the response to a GET of one table.",
           "properties": {
             "reconciler": {"type": "string"}, "digest": {"$ref": "Digest"},
             "pinned": {"type": "boolean"}

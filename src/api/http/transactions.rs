@@ -56,16 +56,16 @@ impl Endpoint {
             r#"{
   "post": {
     "tags": ["items"], "operationId": "transact",
-    "summary": "Write several items of strict tables at one moment, or read them",
+    "summary": "Run a transaction on strict tables",
     "description": [
-      "All or none, for every reader of single items, of lists of a partition key and for other",
-      "transactions. Either all requests are gets, or none is. An item may come once."
+      "Atomic for every reader of single items, of lists of a partition key and for other",
+      "transactions. Either all requests are gets, or none is. An item may appear only once."
     ],
     "parameters": ["timeout_ms", "Idempotency-Key", "Kinfold-Attempt", "Kinfold-Sent"],
     "requestBody": {"required": true, "content": {"application/json": "Transaction"}},
     "responses": {
       "200": {
-        "description": "All is done. Of gets, some may have found nothing (404).",
+        "description": "Committed. Some gets may have found nothing (404).",
         "content": {"application/json": "BatchAnswers"}
       },
       "400": [
@@ -74,13 +74,13 @@ impl Endpoint {
       ],
       "401": "Unauthenticated", "403": "Forbidden",
       "409": [
-        "`transaction_refused`, with `answers`: what stood in the way has its 412, 409 or 503, and",
+        "`transaction_refused`, with `answers`: each failed request has its 412, 409 or 503, and",
         "the rest 424 `not_done`. Or `outcome_forgotten`. Nothing was done"
       ],
       "413": "`too_large`, `answer_too_large`", "415": "`unsupported_media_type`",
       "422": "`idempotency_key_reused`", "429": "Throttled",
-      "503": "`busy`: other transactions had the items for all of the time. Or `Unavailable`",
-      "504": "`quorum_unmet`: it may have been done. Send the same again"
+      "503": "`busy`: other transactions held the items until the timeout. Or `Unavailable`",
+      "504": "`quorum_unmet`: it may have committed. Retry the same request"
     }
   },
   "schemas": {
@@ -104,7 +104,7 @@ impl Endpoint {
     },
     "TransactionCheck": {
       "like": "BatchGet",
-      "description": "Changes nothing: the rest is done only if this is so.",
+      "description": "A condition that must hold for the transaction to commit.",
       "properties": {
         "context": {"type": ["string", "null"]},
         "if_match": {"$ref": "BatchIfMatch"}, "if_none_match": {"$ref": "BatchIfNoneMatch"}

@@ -24,7 +24,7 @@ impl Endpoint {
             r#"{
   "post": {
     "tags": ["cluster"], "operationId": "recoverCluster",
-    "summary": "Go on without nodes that are gone for good",
+    "summary": "Recover from the permanent loss of nodes",
     "parameters": [
       {
         "name": "lost", "in": "query", "required": true, "schema": {"type": "string"},
@@ -36,7 +36,7 @@ impl Endpoint {
     "responses": {
       "200": {
         "description": [
-          "Decided and durable: the lost nodes are removed, and strict tables go on with what the others",
+          "Decided and durable: the lost nodes are removed, and strict tables continue with what the others",
           "have."
         ],
         "content": {
@@ -48,7 +48,7 @@ impl Endpoint {
                 "type": "array", "items": {"type": "integer"},
                 "description": "Those of strict tables that may lack their last writes."
               },
-              "says": {"type": "string", "description": "The same in words."}
+              "says": {"type": "string", "description": "A human-readable summary."}
             },
             "required": ["lost", "partitions", "says"]
           }

@@ -21,11 +21,11 @@ impl Endpoint {
             r#"{
   "post": {
     "tags": ["reconcilers"], "operationId": "dryRun",
-    "summary": "Try a module on what a table stores, and change nothing",
+    "summary": "Dry-run a module on a table's stored items",
     "description": [
-      "Folds the table's stored sibling sets with the candidate and with the present module,",
-      "and tells what clients would get of each. For data types every stored state is tried.",
-      "The candidate is named, or is the body itself, which is then kept nowhere. One runs on",
+      "Merges the table's stored sibling sets with the candidate and with the current module,",
+      "and reports what clients would get of each. For data types every stored state is tested.",
+      "The candidate is named, or is the body itself, which is not stored. One runs on",
       "a node at a time."
     ],
     "parameters": [
@@ -61,7 +61,7 @@ impl Endpoint {
     "responses": {
       "200": {
         "description": [
-          "What came of it. As x-ndjson: a line of progress several times a second,",
+          "The report. As x-ndjson: a line of progress several times a second,",
           "`{\"event\":\"progress\",\"stage\",\"partitions_done\",\"partitions\",\"items\",\"found\",\"tried\"}`,",
           "and a last one, `{\"event\":\"report\",\"report\"}` or",
           "`{\"event\":\"error\",\"problem\"}`."
@@ -71,7 +71,7 @@ impl Endpoint {
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_table`, `no_such_reconciler`", "406": "`not_acceptable`",
       "413": "`too_large`", "415": "`unsupported_media_type`", "422": "`invalid_module`",
-      "503": "`overloaded`: another dry run is under way on this node; `not_ready`"
+      "503": "`overloaded`: another dry run is in progress on this node; `not_ready`"
     }
   },
   "schemas": {
@@ -100,7 +100,7 @@ impl Endpoint {
         },
         "sample": {
           "type": "boolean",
-          "description": "Whether it was made before a change, on a sample of the items."
+          "description": "Whether it ran before a change, on a sample of the items."
         },
         "limit": {"type": "integer"},
         "complete": {
@@ -124,7 +124,7 @@ impl Endpoint {
             }
           }
         },
-        "items": {"type": "integer", "description": "Items gone through."},
+        "items": {"type": "integer", "description": "Items scanned."},
         "sibling_sets": {
           "type": "integer", "description": "Items with several siblings, tried."
         },

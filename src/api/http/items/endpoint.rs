@@ -42,12 +42,12 @@ impl Endpoint {
         }
       },
       "300": {
-        "description": "Siblings that nothing folded.",
+        "description": "Unmerged siblings.",
         "headers": ["Kinfold-Context", "Kinfold-Siblings", "Kinfold-Reconcile-Error"],
         "content": {"application/json": "Siblings", "multipart/mixed": {"type": "string"}}
       },
       "304": {
-        "description": "If-None-Match names the present state.",
+        "description": "If-None-Match matches the current state.",
         "headers": ["Kinfold-Context", "ETag"]
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
@@ -91,7 +91,7 @@ impl Endpoint {
         "description": "Stored.", "headers": ["Kinfold-Context", "ETag", "Kinfold-Version"]
       },
       "300": {
-        "description": "Siblings that nothing folded.",
+        "description": "Unmerged siblings.",
         "headers": ["Kinfold-Context", "Kinfold-Siblings", "Kinfold-Reconcile-Error"],
         "content": {"application/json": "Siblings", "multipart/mixed": {"type": "string"}}
       },
@@ -143,7 +143,7 @@ impl Endpoint {
               "written_at": {"type": "string", "format": "date-time"},
               "expires": {
                 "type": "string", "format": "date-time",
-                "description": "When it ends, if it does."
+                "description": "The expiry time, if any."
               },
               "dot": {"type": "string"}
             },
@@ -158,11 +158,11 @@ impl Endpoint {
       "properties": {
         "table": {"type": "string"},
         "status": {
-          "type": "integer", "description": "What a plain GET answers: 200, 300, 404 or 503."
+          "type": "integer", "description": "What a plain GET returns: 200, 300, 404 or 503."
         },
         "code": {
           "type": ["string", "null"],
-          "description": "The code of the problem that a plain GET answers."
+          "description": "The code of the problem that a plain GET returns."
         },
         "detail": {"type": ["string", "null"]},
         "outcome": {
@@ -171,7 +171,7 @@ impl Endpoint {
             "failed", "missing", "overloaded", "quarantined", "refused"
           ]
         },
-        "story": {"type": "string", "description": "All of it in a sentence."},
+        "story": {"type": "string", "description": "A one-sentence summary."},
         "value": {
           "description": "The value: JSON where it is JSON by its type and bytes, else base64."
         },
@@ -179,7 +179,7 @@ impl Endpoint {
         "context": {"type": ["string", "null"]},
         "leader": {
           "type": ["string", "null"],
-          "description": "In strict tables: the node that answered for the item."
+          "description": "In strict tables: the node that responded for the item."
         },
         "version": {"type": "integer", "description": "In strict tables."},
         "etag": {"type": "string", "description": "In strict tables."},
@@ -221,13 +221,13 @@ impl Endpoint {
         },
         "reason": {
           "type": ["string", "null"],
-          "description": "Why the siblings were not folded, or the read refused."
+          "description": "Why the siblings were not merged, or the read was rejected."
         },
         "limit": {"enum": ["fuel", "time", "memory", "output", null]},
         "fuel": {"type": ["integer", "null"]},
         "time_us": {
           "type": ["integer", "null"],
-          "description": "From asking the sandbox to its answer, waiting for a thread included."
+          "description": "Duration of the module call, including queue time."
         }
       }
     }
@@ -289,7 +289,7 @@ impl Endpoint {
       },
       "400": "`bad_operation` with the module's reason, `bad_request`, `invalid_quorum`",
       "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
-      "405": "`method_not_allowed`: the table's reconciler is no data type",
+      "405": "`method_not_allowed`: the table's reconciler is not a data type",
       "409": "`stored_before`; in strict tables `operation_refused`, `outcome_forgotten`",
       "412": "Unmet",
       "413": "`too_large`", "422": "`idempotency_key_reused`", "429": "Throttled",

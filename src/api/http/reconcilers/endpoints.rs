@@ -85,7 +85,7 @@ impl Endpoint {
       {
         "name": "accept", "in": "query",
         "description": [
-          "Admit a module that breaks a law; it is marked and never folded eagerly."
+          "Admit a module that violates a law; it is marked and never merged eagerly."
         ],
         "schema": {"const": "unlawful"}
       },
@@ -115,7 +115,7 @@ impl Endpoint {
         "content": {"application/json": "Upload"}
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
-      "409": "`needs_confirm`: clients would not get what they get now of some item",
+      "409": "`needs_confirm`: the change would alter the read result of an item",
       "413": "`too_large`", "415": "`unsupported_media_type`",
       "422": "`invalid_module`, or `law_violated` with `counterexample`", "503": "Unavailable",
       "504": "MaybeStored"
@@ -182,7 +182,7 @@ impl Endpoint {
         "failures": {"type": "integer"}, "health": {"$ref": "Health"},
         "current": {"type": "boolean"},
         "uploaded_at": {"type": ["string", "null"], "format": "date-time"},
-        "uploaded_on": {"type": ["string", "null"], "description": "The node that took it."},
+        "uploaded_on": {"type": ["string", "null"], "description": "The node that accepted the change."},
         "pinned_by": {
           "type": "array", "items": {"type": "string"},
           "description": "Tables whose reconciler_digest it is."
@@ -190,13 +190,13 @@ impl Endpoint {
       }
     },
     "Health": {
-      "type": "object", "description": "How a module fares on the node that answers.",
+      "type": "object", "description": "A module's health on the responding node.",
       "properties": {
         "folds": {"type": "integer"}, "failures": {"type": "integer"},
         "fuel": {"type": "integer"},
         "spared": {
           "type": "integer",
-          "description": "Requests answered without running it, because it has failed before."
+          "description": "Requests served without running it, because it has failed before."
         },
         "failing_items": {
           "type": "integer",
@@ -251,7 +251,7 @@ impl Endpoint {
             r#"{
   "post": {
     "tags": ["reconcilers"], "operationId": "rollBackReconciler",
-    "summary": "Make an older digest current again",
+    "summary": "Roll back to an earlier module version",
     "requestBody": {
       "required": true,
       "content": {

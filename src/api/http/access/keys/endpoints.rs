@@ -18,7 +18,7 @@ impl Endpoint {
             r#"{
   "get": {
     "tags": ["access"], "operationId": "listKeys",
-    "summary": "List the keys that the caller may decide about",
+    "summary": "List the keys that the caller may manage",
     "responses": {
       "200": {
         "description": "The keys, without their secrets.",
@@ -43,9 +43,9 @@ impl Endpoint {
     ]
   },
   "post": {
-    "tags": ["access"], "operationId": "makeKey", "summary": "Make a key",
+    "tags": ["access"], "operationId": "makeKey", "summary": "Create an access key",
     "description": [
-      "Answers once every live member knows it, or after 2 s with the names of the others."
+      "Responds once every live member knows it, or after 2 s with the names of the others."
     ],
     "requestBody": {"required": true, "content": {"application/json": "NewKey"}},
     "responses": {
@@ -70,7 +70,7 @@ impl Endpoint {
             "aws_secret_access_key": {"type": "string", "description": "With `aws`; shown once."},
             "key": {
               "type": "string",
-              "description": "What its holder shows. It is in no other answer."
+              "description": "The bearer token. It is returned only once."
             }
           },
           "required": ["key"]
@@ -87,7 +87,7 @@ impl Endpoint {
         "made_by": {
           "type": "string",
           "description": [
-            "The id of the key that made it, or `secret`: somebody who had the cluster's",
+            "The id of the key that created it, or `secret`: a client with the cluster's",
             "secret."
           ]
         },
@@ -131,7 +131,7 @@ impl Endpoint {
   },
   "put": {
     "tags": ["access"], "operationId": "restoreKey",
-    "summary": "Make a key of a backup again, whose holder has the secret",
+    "summary": "Restore an access key from a backup",
     "parameters": ["change_timeout_ms"],
     "requestBody": {"required": true, "content": {"application/json": "KeptKey"}},
     "responses": {
@@ -143,7 +143,7 @@ impl Endpoint {
   },
   "patch": {
     "tags": ["access"], "operationId": "changeKey",
-    "summary": "Change what a key allows, and until when",
+    "summary": "Change a key's permissions and expiry",
     "requestBody": {"required": true, "content": {"application/json": "KeyChange"}},
     "responses": {
       "200": {"description": "Changed.", "content": {"application/json": "ChangedKey"}},
@@ -155,7 +155,7 @@ impl Endpoint {
   },
   "delete": {
     "tags": ["access"], "operationId": "revokeKey",
-    "summary": "Revoke a key for ever, and those that it made",
+    "summary": "Permanently revoke a key and the keys that it created",
     "responses": {
       "200": {
         "description": "Revoked: a majority of the nodes has it on disk.",
@@ -166,7 +166,7 @@ impl Endpoint {
               "revoked": {"type": "array", "items": {"type": "string"}},
               "unconfirmed": {
                 "type": "array", "items": {"type": "string"},
-                "description": "The members that have not said yet that they know of it."
+                "description": "The members that have not acknowledged the change yet."
               }
             },
             "required": ["revoked", "unconfirmed"]
@@ -178,7 +178,7 @@ impl Endpoint {
     },
     "parameters": [
       {
-        "name": "keep_made", "in": "query", "description": "Leave the keys that it made.",
+        "name": "keep_made", "in": "query", "description": "Keep the keys that it created.",
         "schema": {"type": "boolean", "default": false}
       },
       "change_timeout_ms"
@@ -203,7 +203,7 @@ impl Endpoint {
         "expires": {
           "type": ["string", "null"],
           "description": [
-            "How long it is good for, like `90d`, or until when (RFC 3339); `null`: no end."
+            "A duration like `90d`, a timestamp (RFC 3339), or `null` for no expiry."
           ]
         },
         "limits": {"$ref": "Limits"},
@@ -219,7 +219,7 @@ impl Endpoint {
           "properties": {
             "unconfirmed": {
               "type": "array", "items": {"type": "string"},
-              "description": "The members that have not said yet that they know of it."
+              "description": "The members that have not acknowledged the change yet."
             }
           },
           "required": ["unconfirmed"]
