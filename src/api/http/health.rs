@@ -38,7 +38,7 @@ impl Endpoint {
             "/healthz",
             r#"{
   "get": {
-    "tags": ["node"], "operationId": "getHealth", "summary": "Whether the process lives",
+    "tags": ["node"], "operationId": "getHealth", "summary": "Liveness check",
     "responses": {
       "200": {"description": "It does.", "content": {"text/plain": {"type": "string"}}},
       "400": "BadRequest"
@@ -69,7 +69,7 @@ impl Endpoint {
             "/readyz",
             r#"{
   "get": {
-    "tags": ["node"], "operationId": "getReadiness", "summary": "Whether the node serves",
+    "tags": ["node"], "operationId": "getReadiness", "summary": "Readiness check",
     "responses": {
       "200": {"description": "It does.", "content": {"text/plain": {"type": "string"}}},
       "400": "BadRequest", "503": "Unavailable"
@@ -86,7 +86,7 @@ fn readiness(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     if request.caller.rejects_all_keys() {
         return Err(Problem::new(
             ErrorCode::NotReady,
-            "this node has heard no other one since it started, or for longer than access.stale_after",
+            "no peer contact since startup or for longer than access.stale_after",
         ));
     }
     node.load_balancer_readiness().map_err(|reason| {
@@ -96,7 +96,7 @@ fn readiness(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
         } else {
             Problem::new(
                 ErrorCode::NotReady,
-                "this node is not ready; a key that may observe is told why",
+                "this node is not ready; use an access key with the observe permission to see why",
             )
         }
     })?;
@@ -118,7 +118,7 @@ impl Endpoint {
             "/metrics",
             r#"{
   "get": {
-    "tags": ["node"], "operationId": "getMetrics", "summary": "Figures for Prometheus",
+    "tags": ["node"], "operationId": "getMetrics", "summary": "Prometheus metrics",
     "responses": {
       "200": {
         "description": [
