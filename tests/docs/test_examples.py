@@ -1,0 +1,96 @@
+"""Runs the documentation's examples against `kinfold dev`, changing only their port numbers."""
+
+import json
+import os
+import re
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from pages import REPOSITORY, code_blocks
+from runner import Shell, run_page
+
+BINARY = Path(os.environ.get("KINFOLD_BIN") or REPOSITORY / "target/debug/kinfold").absolute()
+ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
+DEV_ADDRESSES = ["127.0.0.1:8101", "127.0.0.1:8102", "127.0.0.1:8103"]
+
+# Only stops an example that hangs.
+pytestmark = pytest.mark.timeout(1800)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[list[str]]:
+    """Starts the cluster and yields its addresses. All pages share it, as they do for a reader."""
+    command = [str(BINARY), "dev", "--port-base", "0", "--json"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout
+            nodes = json.loads(process.stdout.readline())["nodes"]
+            yield [node["endpoint"].removeprefix("http://") for node in nodes]
+        finally:
+            process.terminate()
+
+
+@pytest.fixture
+def shell(cluster: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shell]:
+    """Yields a shell in a temporary directory that looks like a built checkout."""
+    binaries = tmp_path / "target/debug"
+    binaries.mkdir(parents=True)
+    (binaries / "kinfold").symlink_to(BINARY)
+    (tmp_path / "clients").symlink_to(REPOSITORY / "clients")
+    # curl prints a progress meter when its output is not a terminal.
+    (tmp_path / ".curlrc").write_text("silent\nshow-error\nnoproxy = 127.0.0.1\n")
+
+    for name in [name for name in os.environ if name.startswith("KINFOLD_")]:
+        if not name.startswith("KINFOLD_WASM_"):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("KINFOLD_ENDPOINT", f"http://{cluster[0]}")
+    monkeypatch.setenv("PATH", str(binaries), prepend=os.pathsep)
+    monkeypatch.setenv("CURL_HOME", str(tmp_path))
+    # All modules and test runs share the compiled dependencies.
+    monkeypatch.setenv("CARGO_TARGET_DIR", str(REPOSITORY / "target/docs-tests/modules"))
+    with closing(Shell(tmp_path)) as running:
+        yield running
+
+
+def replace_ports(markdown: str, cluster: list[str]) -> str:
+    """Maps the development cluster's addresses to `cluster`, and all others to free ports."""
+    addresses = dict(zip(DEV_ADDRESSES, cluster, strict=True))
+    with ExitStack() as listeners:
+        for address in set(ADDRESS.findall(markdown)) - addresses.keys():
+            listener = listeners.enter_context(socket.create_server(("127.0.0.1", 0)))
+            addresses[address] = f"127.0.0.1:{listener.getsockname()[1]}"
+    return ADDRESS.sub(lambda match: addresses[match[0]], markdown)
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md", "docs/strict-tables.md"])
+def test_examples_run_as_printed(page: str, cluster: list[str], shell: Shell) -> None:
+    run_page(replace_ports((REPOSITORY / page).read_text(encoding="utf-8"), cluster), shell)
+
+
+def test_readme_starts_with_run_and_test_commands() -> None:
+    first = code_blocks((REPOSITORY / "README.md").read_text(encoding="utf-8"))[0]
+    commands = [line.partition("#")[0].strip() for line in first.text.splitlines()]
+    assert commands == ["cargo run -- dev", "cargo test"]
+
+
+@pytest.mark.parametrize(
+    ("language", "text", "error"),
+    [
+        ("sh", "false\ntrue", "a command failed"),
+        ("console", "$ echo 12\n1", "but got"),
+        ("console", "$ echo unexpected", "but got"),
+        ("console", "$ echo a b c\na … b", "but got"),
+        ("console", "$ false", "wrong exit status"),
+        ("console", "$ echo kinfold: error\nkinfold: …", "wrong exit status"),
+        ("python", "print(1)", "but got"),
+        ("ruby", "puts 1", "cannot run"),
+    ],
+)
+def test_wrong_example_fails(language: str, text: str, error: str, tmp_path: Path) -> None:
+    with closing(Shell(tmp_path)) as shell, pytest.raises(AssertionError, match=error):
+        run_page(f"```{language}\n{text}\n```", shell)
