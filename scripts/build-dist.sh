@@ -1,26 +1,26 @@
 #!/usr/bin/env bash
-# Builds everything that a release gives out, into dist/.
+# Builds all release artifacts into dist/.
 #
 #   scripts/build-dist.sh [--only PART,...] [--target TARGET]... [--binary FILE] [--output DIR] [--release]
 #
-#   --only      only these parts: program deb image python npm bill sums
-#   --target    only for this kind of machine, as rustc names it. Without it: Linux on x86-64 and arm64
-#   --binary    packs this program instead of building one
-#   --output    puts everything there, and not into dist/
-#   --release   refuses what must not be published: sources without a licence
+#   --only      build only these parts: program deb image python npm bill sums
+#   --target    build for this Rust target triple (default: Linux on x86-64 and arm64)
+#   --binary    package this binary instead of building one
+#   --output    write to DIR instead of dist/
+#   --release   fail unless Cargo.toml specifies a licence
 #
-# The packages are made of the programs in dist/, so that one from another machine can lie there
-# before, which is how a program for macOS gets into them. What cannot be made here is left out, and
-# named. Needs what the program is built with, python3 with venv, binutils, and for npm's packages
-# node; for Debian's packages and the image a Debian or Ubuntu. docs/releasing.md has the rest.
+# Packages are built from the binary archives in dist/. To include a binary from another host, such
+# as macOS, copy its archive there first. Parts that cannot be built are reported as skipped.
+# Requires the Rust toolchain, a C compiler, python3 with venv, and binutils. The npm packages also
+# need node; the Debian packages and the image need Debian or Ubuntu. See docs/architecture.md.
 set -euo pipefail
 
-# What builds for an old glibc, on machines with a new one.
+# Zig links against an older glibc than the build host's.
 ziglang=0.17.1
 zigbuild=0.24.1
-# What writes the bill of materials.
+# CycloneDX generates the software bill of materials.
 cyclonedx=11.14.0
-# With this one and every later one the programs run: that of 2012.
+# The oldest supported glibc, released in 2012.
 glibc=2.17
 
 usage() {
@@ -58,7 +58,7 @@ wants() { [[ ",$only," = *",$1,"* ]]; }
 [[ $dist = dist ]] || dist=$(mkdir -p "$dist" && cd "$dist" && pwd)
 cd "$(dirname "$0")/.."
 version=$(scripts/dist/version.sh)
-# What an unchanged source makes does not depend on the day.
+# Use the changelog's timestamp so that builds are reproducible.
 SOURCE_DATE_EPOCH=$(python3 - deploy/debian/changelog <<'END'
 import email.utils, re, sys
 newest = re.search(r"^ -- .*>  (.*)$", open(sys.argv[1], encoding="utf-8").read(), re.MULTILINE)
@@ -79,14 +79,14 @@ skip() { echo "SKIPPED: $*" >&2; }
 license=$(sed -n '/^\[workspace.package\]/,/^\[/s/^license = "\(.*\)"$/\1/p' Cargo.toml)
 if [[ $license = LicenseRef-not-chosen ]]; then
     if [[ $is_release ]]; then
-        echo "nothing can be published yet: nobody has said under which licence. Write it in" \
-            "Cargo.toml, at \`license\` under [workspace.package]; docs/releasing.md says more" >&2
+        echo "cannot publish without a licence: set" \
+            "\`license\` under [workspace.package] in Cargo.toml; see docs/architecture.md" >&2
         exit 1
     fi
     license=
 fi
 
-# The programs that make packages, in a folder of their own.
+# Installs Python packaging tools into a dedicated virtual environment.
 tools() {
     local venv=$PWD/target/dist-tools
     [[ -e $venv/bin/pip ]] || python3 -m venv "$venv"
@@ -94,21 +94,21 @@ tools() {
     pip install --quiet "$@"
 }
 
-# What a program for Linux says of itself.
+# Prints the target triple of a Linux binary, based on its ELF header.
 machine_of() {
     case $(LC_ALL=C readelf --file-header "$1" | sed -n 's/^ *Machine: *//p') in
         *X86-64*) echo x86_64-unknown-linux-gnu ;;
         *AArch64*) echo aarch64-unknown-linux-gnu ;;
-        *) echo "$1 is no program for Linux on x86-64 or arm64" >&2 && return 1 ;;
+        *) echo "$1 is not a Linux binary for x86-64 or arm64" >&2 && return 1 ;;
     esac
 }
 oldest_glibc() {
     readelf --version-info --wide "$1" | grep -o 'GLIBC_[0-9.]*' | sed 's/.*_//' | sort --version-sort | tail -n 1
 }
 
-# --- The program, for each kind of machine ---
+# --- Binary archives, one per target ---
 
-# compile TARGET: builds the program, and says in `program` where it is.
+# compile TARGET: builds the binary and stores its path in `built_binary`.
 compile() {
     local target=$1 command=build suffix='' compiler=${RUSTC:-rustc}
     if [[ ! -d $("$compiler" --print target-libdir --target "$target") ]] && ! rustup target add "$target" >&2; then
@@ -124,9 +124,9 @@ compile() {
     program=${CARGO_TARGET_DIR:-target}/$target/dist/kinfold
 }
 
-# pack TARGET PROGRAM: an archive that is unpacked into /usr/local or ~/.local, and works.
+# pack TARGET BINARY: creates an archive to be extracted into /usr/local or ~/.local.
 pack() {
-    local name=kinfold-$version-$1 said tar
+    local name=kinfold-$version-$1 host_binary tar
     local folder=$work/$name
     mkdir -p "$folder/bin" "$folder/share/bash-completion/completions" \
         "$folder/share/zsh/site-functions" "$folder/share/fish/vendor_completions.d"
@@ -138,18 +138,19 @@ pack() {
         "$said" completions zsh >"$folder/share/zsh/site-functions/_kinfold"
         "$said" completions fish >"$folder/share/fish/vendor_completions.d/kinfold.fish"
     else
-        skip "no program of this release runs here: $name has no manual and no completions"
+        skip "no binary of this version runs on this host, so $name has no man pages or completions"
     fi
-    # macOS has GNU's under another name.
+    # GNU tar is called gtar on macOS.
     tar=$(command -v gtar || command -v tar)
     "$tar" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner \
         --directory "$work" --create "$name" | gzip --no-name ${quick:+--fast} >"$dist/$name.tar.gz"
     rm -r "$folder"
 }
 
-# speaker PROGRAM: it, or one of the same release for this machine, which says the same of itself.
+# find_host_binary BINARY: prints BINARY if it runs on this host, or else a native binary of the
+# same version. Fails if there is neither.
 speaker() {
-    local other
+    local candidate
     for other in "$1" "${native:-}"; do
         if [[ $other && $("$other" --version 2>/dev/null) = "kinfold $version" ]]; then
             echo "$other"
@@ -160,30 +161,30 @@ speaker() {
 }
 
 native=
-# A program that was built already is packed for a try, and soon.
+# Prebuilt binaries are packaged for testing, so use fast compression.
 quick=${binary:+yes}
 [[ ! $quick ]] || export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1
 if wants program; then
     if [[ $binary ]]; then
         targets=$(machine_of "$binary")
-        step "the program for $targets, which is $binary"
+        step "archive for $targets, from $binary"
         strip -o "$work/stripped" "$binary"
         pack "$targets" "$work/stripped"
     else
-        # The one for this machine comes first: it tells what the others would say of themselves.
+        # The native target must come first: its binary generates the man pages for the others.
         for target in ${targets:-x86_64-unknown-linux-gnu aarch64-unknown-linux-gnu}; do
-            step "the program for $target"
+            step "binary for $target"
             if compile "$target"; then
                 pack "$target" "$program"
                 [[ $native ]] || native=$(realpath "$program")
             else
-                skip "no standard library of Rust for $target can be had here"
+                skip "the Rust standard library for $target is not available"
             fi
         done
     fi
 fi
 
-# --- The packages, of the programs that are there ---
+# --- Packages, built from the available archives ---
 
 unpacked=$work/programs
 mkdir "$unpacked"
@@ -205,7 +206,7 @@ for target in "${there[@]}"; do
 done
 for part in deb image; do
     if wants $part && ! command -v apt-get >/dev/null; then
-        skip "$part: only a Debian or Ubuntu has the tools"
+        skip "$part: requires Debian or Ubuntu"
         only=${only//$part/}
     fi
 done
@@ -213,7 +214,7 @@ done
 if wants deb; then
     for target in "${linux[@]}"; do
         step "Debian package for $target"
-        scripts/build-deb.sh --binary "$(of "$target")" --speaker "$native" --output "$dist" >&2
+        scripts/build-deb.sh --binary "$(of "$target")" --host-binary "$native" --output "$dist" >&2
     done
 fi
 
@@ -231,7 +232,7 @@ fi
 if wants python; then
     step "Python packages"
     tools build hatchling
-    # Filled in here, so that it is said in one place.
+    # Set the licence and version in temporary copies, so that Cargo.toml remains their source.
     cp -r clients/python "$work/client"
     cp -r deploy/python "$work/server"
     [[ ! $license ]] || sed -i "/^readme = /a license = \"$license\"" "$work"/{client,server}/pyproject.toml
@@ -257,7 +258,7 @@ if wants npm; then
         step "npm packages"
         scripts/dist/npm.sh "$version" "$license" "$unpacked" "$dist"
     else
-        skip "npm's packages: there is no npm"
+        skip "npm packages: npm is not installed"
     fi
 fi
 

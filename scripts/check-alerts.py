@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Tries the alerts in deploy/prometheus/ on a healthy day, and on the fault that each is for.
+"""Tests the alert rules in deploy/prometheus/ on a healthy cluster and on simulated faults.
 
     scripts/check-alerts.py [PROMTOOL]
 
-Each case is what Prometheus would have collected of three nodes in six hours, and all that may fire
-then: an alert that fires for another's cause fails the check as one that stays silent does.
+Each case has six hours of metrics from three nodes and the exact set of expected alerts. Both a
+missing alert and an unexpected alert fail the test.
 """
 
 import json
@@ -17,19 +17,19 @@ import tempfile
 RULES = pathlib.Path(__file__).resolve().parent.parent / "deploy/prometheus"
 MINUTES = 360
 NODES = "abc"
-# Who an alert may be about.
+# The labels that identify the subject of an alert.
 ABOUT = ("instance", "node", "table", "name", "file")
 
 
 class Day:
-    """Samples a minute apart: a list for each series, with None where nothing was collected."""
+    """Time series with one sample per minute. None marks a missing sample."""
 
     def __init__(self):
         self.series = {}
         for one in NODES:
             self.add_node(one)
         self.add("kinfold_backup_finished_seconds", lambda at: at // 1440 * 86400, file="all.backup")
-        # One node restarts, as for an upgrade, while somebody looks at old changes.
+        # Routine events that must not alert: a node restart and a one-off read of old changes.
         self.stop("c", 100, 103)
         self.set("kinfold_changes_behind_seconds", 90_000, 200, 211, instance="b")
 
@@ -50,7 +50,7 @@ class Day:
         for idle in ("under_replicated_partitions", "groups_without_leader", "hints_waiting_seconds", "expired_items_behind_seconds"):
             add(f"kinfold_{idle}", 0)
         add("kinfold_quorums_total", lambda at: 6000 * at, outcome="met")
-        # Somebody has asked for a copy more than there was.
+        # A single quorum failure must not alert.
         add("kinfold_quorums_total", lambda at: int(at > 30), outcome="unmet")
         add("kinfold_requests_total", lambda at: 6000 * at, kind="get", status="200", code="")
         add("kinfold_requests_total", lambda at: int(at > 40), kind="get", status="503", code="overloaded")
@@ -71,7 +71,7 @@ class Day:
         add("process_max_fds", 65536)
 
     def set(self, metric, value, since=60, until=MINUTES, **labels):
-        """What these series show for a while: a value, or one for each minute since."""
+        """Sets matching series to a constant, or to a function of the minutes after `since`."""
         value = value if callable(value) else lambda at, fixed=value: fixed
         found = [of for (name, has), of in self.series.items() if name == metric and labels.items() <= dict(has).items()]
         assert found, f"no series {metric} {labels}"
@@ -80,7 +80,7 @@ class Day:
                 of[at] = value(at - since)
 
     def stop(self, one, since=60, until=MINUTES):
-        """The node is away: nothing is collected of it, and the others miss it."""
+        """Simulates an outage: scrapes of the node fail, and its peers report it as down."""
         for (name, has), of in self.series.items():
             has = dict(has)
             if has.get("instance") == one:
@@ -94,7 +94,7 @@ class Day:
                 of[since:until] = [60 * at for at in range(until - since)]
 
     def part(self, one, others):
-        """These do not hear each other."""
+        """Simulates a network partition between a node and the given peers."""
         for other in others:
             self.set("kinfold_member_up", 0, instance=one, node=other)
             self.set("kinfold_member_up", 0, instance=other, node=one)
@@ -109,7 +109,7 @@ class Day:
         return [{"series": name(*series), "values": text(samples)} for series, samples in self.series.items()]
 
 
-# Each fault, when it is looked at, and all that fires then.
+# Each case is (name, fault injector, evaluation minute, expected alerts).
 CASES = []
 
 
@@ -303,7 +303,7 @@ def main():
     known = {name for file in rules for name in re.findall(r"alert: Kinfold(\w+)", file.read_text())}
     tried = {fired.split()[0] for *_, fires in CASES for fired in fires}
     if known != tried:
-        sys.exit(f"no case has these alerts: {known - tried}; these are none: {tried - known}")
+        sys.exit(f"untested alerts: {known - tried}; undefined alerts: {tried - known}")
     failed = 0
     for case in CASES:
         with tempfile.NamedTemporaryFile("w", suffix=".yml") as file:

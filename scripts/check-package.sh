@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Installs the Debian package, runs a node the way its unit does, upgrades and removes it.
+# Tests the Debian package: installs it, runs a node as systemd would, upgrades and removes it.
 #
 #   scripts/check-package.sh
 #
-# The package is made of KINFOLD_BIN, or of target/debug/kinfold. It is installed only by root on a
-# machine that may be thrown away, which CI=true says, and where there is no kinfold yet. What the
-# check installed and stored is gone afterwards.
+# The package is built from KINFOLD_BIN (default: target/debug/kinfold). It is only installed when
+# running as root on a disposable machine (CI=true) without an existing kinfold installation. The
+# package and its data are removed afterwards.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -16,20 +16,20 @@ fail() {
 }
 
 binary=$(realpath -- "${KINFOLD_BIN:-target/debug/kinfold}")
-[[ -x $binary ]] || fail "there is no program at $binary: build it, or name one in KINFOLD_BIN"
-# The program would take them for its own.
+[[ -x $binary ]] || fail "binary not found at $binary: build it, or set KINFOLD_BIN"
+# kinfold would read these variables as configuration.
 unset "${!KINFOLD_@}"
 
 refusal=
 if ! command -v dpkg-deb >/dev/null || ! command -v apt-get >/dev/null; then
-    echo "SKIPPED: this is no Debian: the package was not built"
+    echo "SKIPPED: building the package requires dpkg-deb and apt-get"
     exit 0
 elif ((EUID)); then
-    refusal="only root installs packages"
+    refusal="not running as root"
 elif [[ ${CI:-} != true ]]; then
     refusal="CI=true does not say that this machine may be thrown away"
 elif [[ -e /usr/bin/kinfold || -e /etc/kinfold || -e /var/lib/kinfold || -e /var/lib/kinfold-backup ]]; then
-    refusal="there is a kinfold on this machine"
+    refusal="kinfold is already installed"
 fi
 
 work=$(mktemp -d)
@@ -40,7 +40,7 @@ new_users=()
 clean_up() {
     [[ ! $node ]] || kill -KILL "$node" 2>/dev/null || true
     if [[ $installs ]]; then
-        quietly dpkg --purge kinfold || echo "the package is still there"
+        quietly dpkg --purge kinfold || echo "failed to purge the package"
         rm -rf /var/lib/kinfold /var/lib/kinfold-backup
         for user in "${new_users[@]}"; do
             userdel "$user" 2>/dev/null || true
@@ -70,7 +70,7 @@ lint() {
     if command -v lintian >/dev/null; then
         lintian --allow-root "$package"
     else
-        echo "SKIPPED: there is no lintian"
+        echo "SKIPPED: lintian is not installed"
     fi
 }
 lint >"$work/lint.log" 2>&1 &
@@ -79,14 +79,14 @@ lint_result() {
     step "lintian"
     wait "$lint" || {
         cat "$work/lint.log"
-        fail "lintian has errors"
+        fail "lintian reported errors"
     }
     cat "$work/lint.log"
 }
 
 if [[ $refusal ]]; then
     lint_result
-    echo "SKIPPED: $refusal: the package was built, and not installed"
+    echo "SKIPPED: $refusal: the package was built but not installed"
     exit 0
 fi
 
@@ -101,12 +101,12 @@ step "units"
 if command -v systemd-analyze >/dev/null; then
     systemd-analyze verify --man=no kinfold.service kinfold-backup.service kinfold-backup.timer 2>&1 |
         tee "$work/units.log"
-    ! grep --quiet kinfold "$work/units.log" || fail "systemd complains about the units"
+    ! grep --quiet kinfold "$work/units.log" || fail "systemd-analyze reported problems in the units"
 else
-    echo "SKIPPED: there is no systemd-analyze"
+    echo "SKIPPED: systemd-analyze is not installed"
 fi
 
-# What systemd would do, as far as a shell can.
+# Approximate how systemd starts the unit, including the readiness notification.
 unit=/usr/lib/systemd/system/kinfold.service
 of_unit() { sed -n "s/^$1=//p" "$unit"; }
 start() {
@@ -119,10 +119,10 @@ start() {
 import os, socket, sys
 
 os.umask(0)
-told = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-told.bind(sys.argv[1])
-told.settimeout(60)
-while b"READY=1" not in told.recv(4096).split(b"\n"):
+listener = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+listener.bind(sys.argv[1])
+listener.settimeout(60)
+while b"READY=1" not in listener.recv(4096).split(b"\n"):
     pass
 END
     local supervisor=$!
@@ -136,7 +136,7 @@ END
     node=$!
     wait "$supervisor" || {
         cat "$work/node.log"
-        fail "the node did not say that it is ready"
+        fail "the node did not report readiness"
     }
 }
 stop() {
@@ -144,7 +144,7 @@ stop() {
     kill -TERM "$node"
     wait "$node" || code=$?
     node=
-    ((code == 0)) || fail "the node ended with $code"
+    ((code == 0)) || fail "the node exited with code $code"
 }
 
 step "run a node, write and read"
@@ -156,9 +156,9 @@ cd /
 curl --silent --show-error --fail --request PUT --data '"by HTTP"' "$KINFOLD_ENDPOINT/v1/tables/notes/items/first"
 /usr/bin/kinfold put notes second '"by command"'
 finds() {
-    [[ $(/usr/bin/kinfold get notes first) == '"by HTTP"' ]] || fail "the first item is not there"
+    [[ $(/usr/bin/kinfold get notes first) == '"by HTTP"' ]] || fail "the first item is missing"
     [[ $(curl --silent --fail "$KINFOLD_ENDPOINT/v1/tables/notes/items/second") == '"by command"' ]] ||
-        fail "the second item is not there"
+        fail "the second item is missing"
 }
 finds
 stop
@@ -171,10 +171,10 @@ stop
 
 step "remove"
 quietly dpkg --remove kinfold
-[[ ! -e /usr/bin/kinfold ]] || fail "the program is still there"
+[[ ! -e /usr/bin/kinfold ]] || fail "the binary was not removed"
 quietly dpkg --purge kinfold
-[[ ! -e /etc/kinfold ]] || fail "the config is still there"
-[[ -s /var/lib/kinfold/items-00.db ]] || fail "the data is gone"
+[[ ! -e /etc/kinfold ]] || fail "the config was not removed"
+[[ -s /var/lib/kinfold/items-00.db ]] || fail "purging the package deleted the data"
 
 lint_result
-step "done: the package installs, serves, upgrades and leaves the data"
+step "done: the package installs, serves requests, upgrades and preserves data"

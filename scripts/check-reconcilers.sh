@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
-# Says whether the committed guests are built from the sources beside them.
+# Checks that the committed WebAssembly modules match their sources.
 #
-#   scripts/check-reconcilers.sh             fails when they are stale
-#   scripts/check-reconcilers.sh --rebuild   also builds them again, elsewhere,
-#                                            and says whether the bytes are the
-#                                            same; other compilers make other
-#                                            bytes, so that alone is no failure
-#   scripts/check-reconcilers.sh --print     what SOURCES.sha256 should hold
+#   scripts/check-reconcilers.sh             fails if the modules are stale
+#   scripts/check-reconcilers.sh --rebuild   also rebuilds them in a temporary
+#                                            directory and compares the bytes;
+#                                            a difference is not a failure, since
+#                                            the output depends on the compiler
+#   scripts/check-reconcilers.sh --print     prints the expected SOURCES.sha256
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 prebuilt=$root/reconcilers/prebuilt
 
-# One line for each file that a module is made from: manifests, lock, Rust, C, WIT,
-# the tool that encodes, and the script that runs it all. Not the law check, which
-# judges modules, nor the histories and sessions of tests: they are in none.
+# Prints a checksum for each build input: manifests, lock file, Rust, C and WIT sources, the encoder
+# tool and the build script. Excludes the law checker and the test histories and sessions, which are
+# not compiled into any module.
 sources() {
     cd "$root"
     find wit reconcilers scripts/build-reconcilers.sh \
@@ -39,7 +39,7 @@ case ${1:-} in
 esac
 
 if ! difference=$(diff "$prebuilt/SOURCES.sha256" <(sources)); then
-    echo "reconcilers/prebuilt is stale: these changed since it was built" >&2
+    echo "reconcilers/prebuilt is stale: these files changed since it was built" >&2
     sed -n 's/^[<>] [0-9a-f]* [ *]/    /p' <<<"$difference" | LC_ALL=C sort --unique >&2
     echo "run scripts/build-reconcilers.sh and commit reconcilers/prebuilt" >&2
     exit 1
@@ -48,31 +48,31 @@ missing=0
 built_ins=("$root"/reconcilers/built-in/*)
 for module in "${built_ins[@]##*/}" test/misbehave.core test/misbehave test/unsorted test/imports test/c-bitmap; do
     if [[ ! -s $prebuilt/$module.wasm ]]; then
-        echo "reconcilers/prebuilt/$module.wasm is not there: run scripts/build-reconcilers.sh" >&2
+        echo "reconcilers/prebuilt/$module.wasm is missing: run scripts/build-reconcilers.sh" >&2
         missing=1
     fi
 done
 for source in "$root"/reconcilers/bad/mistakes/examples/*.rs; do
     module=test/mistakes/$(basename "$source" .rs)
     if [[ ! -s $prebuilt/$module.wasm ]]; then
-        echo "reconcilers/prebuilt/$module.wasm is not there: run scripts/build-reconcilers.sh" >&2
+        echo "reconcilers/prebuilt/$module.wasm is missing: run scripts/build-reconcilers.sh" >&2
         missing=1
     fi
 done
 [[ $missing = 0 ]] || exit 1
-echo "reconcilers/prebuilt is built from these sources, by $(cat "$prebuilt/COMPILER")"
+echo "reconcilers/prebuilt is up to date, built by $(cat "$prebuilt/COMPILER")"
 
 if [[ ${1:-} = --rebuild ]]; then
     fresh=$(mktemp -d)
     trap 'rm -rf "$fresh"' EXIT
-    # From nothing, or cargo would hand back what it built last time.
+    # Use an empty target directory so that cargo cannot reuse earlier output.
     CARGO_TARGET_DIR=$fresh/target "$root/scripts/build-reconcilers.sh" "$fresh/prebuilt" >/dev/null
     cd "$fresh/prebuilt"
     for module in *.wasm test/*.wasm test/mistakes/*.wasm; do
         if cmp --silent "$module" "$prebuilt/$module"; then
-            echo "same bytes   $module"
+            echo "identical  $module"
         else
-            echo "other bytes  $module, by $(cat COMPILER)"
+            echo "different  $module (built by $(cat COMPILER))"
         fi
     done
 fi

@@ -1,5 +1,5 @@
-# Publishes a release when its tag is pushed, like v0.4.0. docs/releasing.md has what must be set up
-# before the first one.
+# Publishes a release when a tag such as v0.4.0 is pushed. See docs/architecture.md for the one-time
+# setup.
 name: release
 
 on:
@@ -14,11 +14,11 @@ concurrency:
   cancel-in-progress: false
 
 env:
-  # Packages say where they come from.
+  # Recorded as the source URL in package metadata.
   REPOSITORY: ${{ github.server_url }}/${{ github.repository }}
 
 jobs:
-  # A release without macOS is one all the same.
+  # The macOS binaries are optional: a failure here does not block the release.
   macos:
     continue-on-error: true
     strategy:
@@ -45,10 +45,10 @@ jobs:
   build:
     needs: macos
     runs-on: ubuntu-24.04
-    # The image takes its libraries from this Debian, for both processors.
+    # The container image takes its amd64 and arm64 libraries from this Debian release.
     container:
       image: rust:1.95-bookworm
-      # Other root file systems are mounted, to install into.
+      # The installation tests mount file systems in a chroot.
       options: --privileged
     timeout-minutes: 180
     steps:
@@ -60,7 +60,7 @@ jobs:
           node-version: 24
           package-manager-cache: false
       - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv
-      - name: The tag is that of the sources
+      - name: Check that the tag matches the source version
         shell: bash
         run: test "$GITHUB_REF_NAME" = "v$(scripts/dist/version.sh)"
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
@@ -69,7 +69,7 @@ jobs:
           merge-multiple: true
           path: dist
       - run: scripts/build-dist.sh --release
-      - name: Each installs on a bare system
+      - name: Test installation on a minimal system
         run: scripts/check-dist.sh dist
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
@@ -97,11 +97,11 @@ jobs:
           subject-checksums: dist/SHA256SUMS
       - uses: sigstore/cosign-installer@6f9f17788090df1f26f669e9d70d6ae9567deba6 # v4.1.2
       - run: cosign sign-blob --yes --bundle dist/SHA256SUMS.sigstore.json dist/SHA256SUMS
-      - name: A page with what users notice, and all files
+      - name: Create the GitHub release with notes and artifacts
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          awk -v release="## ${GITHUB_REF_NAME#v}" '/^## /{here = $0 == release; next} here' docs/CHANGELOG.md >notes.md
+          awk -v release="## ${GITHUB_REF_NAME#v}" '/^## /{in_release = $0 == release; next} in_release' docs/upgrading.md >notes.md
           gh release create "$GITHUB_REF_NAME" --verify-tag --title "kinfold ${GITHUB_REF_NAME#v}" --notes-file notes.md dist/*
 
   python:
@@ -132,9 +132,9 @@ jobs:
         with:
           node-version: 24
           package-manager-cache: false
-      - name: Publish, the programs before the package that names them
+      - name: Publish the platform packages, then their dependents
         env:
-          # For the first release. From then on npm can trust this workflow, and needs no token.
+          # Only the first release needs a token. Later ones can use trusted publishing.
           NPM_TOKEN: ${{ secrets.NPM_TOKEN }}
         run: |
           registry=$(npm config get registry)
@@ -143,7 +143,7 @@ jobs:
           fi
           for package in dist/kinfold-server-*-*.tgz dist/kinfold-server-[0-9]*.tgz dist/kinfold-client-*.tgz; do
             name=$(tar --extract --gzip --to-stdout --file "$package" package/package.json | jq --raw-output '"\(.name)@\(.version)"')
-            # It is there if this job was begun before.
+            # Skip packages that an earlier run of this job already published.
             [ -n "$(npm view "$name" version 2>/dev/null)" ] || npm publish --access public --provenance "./$package"
           done
 
@@ -155,10 +155,10 @@ jobs:
     permissions:
       contents: read
       id-token: write
-    # Of new crates only some may be published at once, so the first release takes hours here.
+    # crates.io rate-limits new crates, so the first release takes hours.
     timeout-minutes: 350
     env:
-      # For the first release, likewise.
+      # Only the first release needs a token. Later ones can use trusted publishing.
       TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
@@ -174,7 +174,7 @@ jobs:
 
   image:
     needs: sign
-    # Its name, as `docker pull` takes it.
+    # IMAGE is the image name in the form that `docker pull` accepts.
     if: vars.IMAGE
     runs-on: ubuntu-24.04
     environment: release

@@ -1,19 +1,19 @@
-# Three nodes on one machine:
+# Runs a three-node cluster on one host:
 #
 #   docker compose --file deploy/container/compose.yml up --build
 #
-# One disk has all three copies then. For real use, give each machine one of these services, and
-# addresses that the others reach.
+# All three replicas share one disk. In production, run each service on its own host and advertise
+# addresses that the other nodes can reach.
 name: kinfold
 
 x-node: &node
   image: kinfold
-  # It is built here, once, by the service a: several builds of one name get in each other's way.
+  # Only service `a` builds the image, because concurrent builds of the same tag conflict.
   pull_policy: never
-  # Also after a reboot of the machine. A node whose disk failed to sync (exit code 74) is started again,
-  # too: look at the log when a container comes and goes.
+  # Restarts the node after a crash or reboot. This includes exits after a failed fsync (code 74),
+  # so check the log if a container keeps restarting.
   restart: unless-stopped
-  # Longer than `stop_delay`, and 10 s for requests in progress, and closing the files.
+  # Must cover `stop_delay`, 10 s to drain requests, and the time to close the database.
   stop_grace_period: 2m
   read_only: true
   cap_drop: [ALL]

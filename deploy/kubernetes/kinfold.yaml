@@ -1,5 +1,5 @@
-# Three nodes of kinfold, closed to whoever has no key. docs/kubernetes.md says how to start, upgrade
-# and grow them.
+# A three-node kinfold cluster with authentication enabled. See docs/install.md for deployment,
+# upgrades and scaling.
 #
 #   kinfold access init kinfold.secret
 #   kubectl create secret generic kinfold --from-file=kinfold.secret
@@ -10,17 +10,17 @@ metadata:
   name: kinfold
   labels: {app.kubernetes.io/name: kinfold}
 data:
-  # Every key is in docs/config.md. What a node is called and where it is comes from its pod, below.
+  # See docs/config.md for all settings. The pod's environment sets the node name and address.
   kinfold.toml: |
     [serving]
-    # While a pod ends, services still send it requests for some seconds.
+    # Services keep routing requests to a terminating pod for a few seconds.
     stop_delay = "10s"
 
     [access]
     secret_file = "/run/kinfold/kinfold.secret"
     mode = "enforce"
 ---
-# For the nodes themselves, which have to find each other before any of them is ready.
+# Headless service for peer discovery, which must work before any node is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -33,7 +33,7 @@ spec:
   ports:
     - {name: http, port: 8101, targetPort: http}
 ---
-# For clients: http://kinfold:8101 is a node that serves.
+# Client service: http://kinfold:8101 routes to a ready node.
 apiVersion: v1
 kind: Service
 metadata:
@@ -44,7 +44,7 @@ spec:
   ports:
     - {name: http, port: 8101, targetPort: http}
 ---
-# Whoever empties machines takes one node at a time, and waits until it is back.
+# Limits voluntary evictions, such as `kubectl drain`, to one pod at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -63,10 +63,10 @@ metadata:
 spec:
   serviceName: kinfold-peers
   replicas: 3
-  # All start at once, since the first one is ready only when it has heard the others. Upgrades go node
-  # by node all the same.
+  # Pods start in parallel because the first is not ready until it has contacted the others. Rolling
+  # updates still replace one pod at a time.
   podManagementPolicy: Parallel
-  # Long enough for a node that came back to get the writes that it missed.
+  # Gives a restarted node time to catch up on missed writes.
   minReadySeconds: 15
   selector:
     matchLabels: {app.kubernetes.io/name: kinfold}
@@ -74,7 +74,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: kinfold}
     spec:
-      # Of the three copies of an item, no machine has two.
+      # Keeps the replicas of an item on different hosts.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -82,9 +82,9 @@ spec:
               labelSelector:
                 matchLabels: {app.kubernetes.io/name: kinfold}
       automountServiceAccountToken: false
-      # The variables that Kubernetes makes for a service `kinfold` begin like those of the program.
+      # Service links would inject KINFOLD_* variables, which clash with kinfold's own.
       enableServiceLinks: false
-      # Longer than `stop_delay`, and 10 s for requests in progress, and closing the files.
+      # Must cover `stop_delay`, 10 s to drain requests, and the time to close the database.
       terminationGracePeriodSeconds: 120
       securityContext:
         runAsNonRoot: true
@@ -95,7 +95,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: kinfold
-          # Where you have pushed the image, or load it into each machine.
+          # Point this at your registry, or preload the image on every host.
           image: kinfold:0.4.0
           env:
             - name: KINFOLD_CONFIG
@@ -104,15 +104,16 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: KINFOLD_ADVERTISE
               value: $(KINFOLD_NAME).kinfold-peers:8101
-            # The first three, however many there are: they tell a new one of the others.
+            # Three seeds are enough for any cluster size: new nodes discover the rest through them.
             - name: KINFOLD_SEEDS
               value: kinfold-0.kinfold-peers:8101,kinfold-1.kinfold-peers:8101,kinfold-2.kinfold-peers:8101
-            # With machines in several zones, from Kubernetes 1.35 on: copies go to different ones.
+            # To spread replicas across zones (Kubernetes 1.35 or later), uncomment:
             # - name: KINFOLD_ZONE
             #   valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
           ports:
             - {name: http, containerPort: 8101}
-          # A start after an upgrade may convert files, which takes some seconds for each million items.
+          # The first start after an upgrade may migrate data, taking a few seconds per million
+          # items.
           startupProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 5
@@ -122,7 +123,7 @@ spec:
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 2
-          # Patient: a node that is only slow would be slower after a restart.
+          # Deliberately lenient, because restarting a slow node only makes it slower.
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 20
@@ -143,12 +144,12 @@ spec:
       volumes:
         - name: config
           configMap: {name: kinfold}
-        # Nobody but the node may read it, or the node refuses it.
+        # The node rejects a secret file that other users can read.
         - name: secret
           secret: {secretName: kinfold, defaultMode: 0440}
         - name: temporary
           emptyDir: {}
-  # They stay when the nodes go.
+  # These volumes are retained when the pods are deleted.
   volumeClaimTemplates:
     - metadata:
         name: data

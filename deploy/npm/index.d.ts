@@ -1,2 +1,2 @@
-/** The path of the program `kinfold`. */
+/** The path to the `kinfold` binary. */
 export const program: string;

@@ -1,4 +1,4 @@
-// Where the program is. It comes with the package that npm chose for this machine by `os` and `cpu`.
+// Locates the binary in the platform package that npm selected by `os` and `cpu`.
 
 import { createRequire } from "node:module";
 
@@ -8,7 +8,7 @@ function find() {
   try {
     return createRequire(import.meta.url).resolve(`kinfold-server-${machine}/kinfold`);
   } catch (cause) {
-    const reason = `kinfold-server has no program for ${machine}, or npm was told to omit optional packages`;
+    const reason = `kinfold-server found no binary for ${machine}: the platform is unsupported, or optional dependencies were omitted`;
     throw new Error(reason, { cause });
   }
 }

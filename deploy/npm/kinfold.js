@@ -1,5 +1,5 @@
 #!/usr/bin/env node
-// Runs the program as if it had been called itself.
+// Runs the kinfold binary, passing through arguments, standard streams and exit status.
 
 import { spawn } from "node:child_process";
 
@@ -7,7 +7,7 @@ import { program } from "./index.js";
 
 const child = spawn(program, process.argv.slice(2), { stdio: "inherit" });
 process.on("SIGTERM", () => child.kill("SIGTERM"));
-// A terminal sends these to the program, too, and it decides.
+// The terminal also sends these signals to the child, so let the child handle them.
 process.on("SIGINT", () => {});
 process.on("SIGHUP", () => {});
 child.on("exit", (code, signal) => {

@@ -1,4 +1,4 @@
-# Alerts when the newest backup is older than it should be, or when nothing says how old it is.
+# Alerts for an overdue backup and for missing backup metrics.
 groups:
   - name: kinfold-backup
     rules:
@@ -8,12 +8,12 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.file }}: the newest backup is {{ $value | humanizeDuration }} old"
-          description: "journalctl -u kinfold-backup says why; the same command goes on where it was"
+          summary: "{{ $labels.file }}: the latest backup is {{ $value | humanizeDuration }} old"
+          description: "Check journalctl -u kinfold-backup for the cause. Running the backup again resumes it."
       - alert: KinfoldBackupMissing
         expr: absent(kinfold_backup_finished_seconds)
         for: 1h
         labels:
           severity: page
         annotations:
-          summary: "nothing says when the last backup of kinfold was made"
+          summary: "No kinfold backup metrics are being reported"

@@ -1,4 +1,4 @@
-"""Puts the program into the wheel, and says for which machines that is."""
+"""Adds the kinfold binary to the wheel and sets the wheel's platform tag."""
 
 from __future__ import annotations
 

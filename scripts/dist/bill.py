@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Prints the bill of materials of the program: a CycloneDX document of all crates that are built into
-it, for Linux, with their licences and checksums.
+"""Prints a CycloneDX software bill of materials (SBOM) for the Linux binary, with the licence and
+checksum of every crate.
 
     scripts/dist/bill.py
 
-Needs cargo, and the packages `cyclonedx-python-lib` and `packageurl-python`.
+Requires cargo and the packages `cyclonedx-python-lib` and `packageurl-python`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ TARGETS = ("x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu")
 
 
 def metadata() -> dict[str, Any]:
-    """What cargo says of the workspace and all that it depends on."""
+    """Returns the `cargo metadata` of the workspace and its dependencies."""
     command = ["cargo", "metadata", "--locked", "--features", "jemalloc", "--format-version", "1"]
     for target in TARGETS:
         command += ["--filter-platform", target]
@@ -41,8 +41,8 @@ def metadata() -> dict[str, Any]:
 
 
 def built_in() -> set[tuple[str, str]]:
-    """The crates that the program is made of, by name and version: not what only tests need, nor what
-    is there with features that only tests switch on."""
+    """Returns the name and version of each crate used to build the binary, excluding
+    dev-dependencies and crates that only test features enable."""
     command = ["cargo", "tree", "--locked", "--package", PROGRAM, "--edges", "normal,build"]
     command += ["--features", "jemalloc", "--prefix", "none", "--format", "{p}"]
     for target in TARGETS:
@@ -55,7 +55,7 @@ def built_in() -> set[tuple[str, str]]:
 def component(package: dict[str, Any], checksum: str | None) -> Component:
     name, version = package["name"], package["version"]
     licenses = LicenseFactory()
-    # Old manifests write `/` for OR.
+    # Older manifests use `/` instead of the SPDX operator OR.
     license_ = (package["license"] or "").replace("/", " OR ")
     return Component(
         type=ComponentType.APPLICATION if name == PROGRAM else ComponentType.LIBRARY,
@@ -87,7 +87,7 @@ def main() -> None:
         components[crate] = component(packages[crate], checksums[name, version])
 
     date = datetime.fromtimestamp(int(os.environ.get("SOURCE_DATE_EPOCH", "0")), timezone.utc)
-    # The same crates make the same document.
+    # Derive the serial number from the crates so that the output is reproducible.
     serial = uuid5(NAMESPACE_URL, " ".join(sorted(components)))
     bom = Bom(serial_number=serial, metadata=BomMetaData(timestamp=date))
     bom.metadata.component = components[root]

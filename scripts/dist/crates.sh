@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Packs the crates of the workspace, without which nobody can `cargo install kinfold`.
+# Packages and publishes the workspace crates that `cargo install kinfold` needs.
 #
-#   scripts/dist/crates.sh --check      packs them, and looks whether each has the files that it includes
-#   scripts/dist/crates.sh --compile    packs them, and checks that they compile outside of this folder
-#   scripts/dist/crates.sh --publish    publishes those that are not there yet, and waits where it must
+#   scripts/dist/crates.sh --check      checks that each package contains the files it includes
+#   scripts/dist/crates.sh --compile    checks that the packages compile outside the workspace
+#   scripts/dist/crates.sh --publish    publishes unpublished crates, waiting out rate limits
 #
-# After a failure --publish goes on where it was.
+# After a failure, run --publish again to resume.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-# In the order in which they need each other.
+# Prints the names of the packaged crates in dependency order.
 names() { sed -n 's/^ *Packaging \(kinfold[^ ]*\) .*/\1/p' "$log"; }
 
 log=$(mktemp)
@@ -18,7 +18,7 @@ trap 'rm -rf "$log"' EXIT
 pack() {
     rm -rf target/package "$unpacked"
     local command=(cargo package --workspace --no-verify --allow-dirty --locked)
-    # Whoever has compiled them has all that this asks for, and the registry takes its time.
+    # Try offline first: it is faster, and works if the workspace has been built before.
     "${command[@]}" --offline 2>"$log" || "${command[@]}" 2>"$log" || { cat "$log" >&2; exit 1; }
     mkdir -p "$unpacked"
     for crate in target/package/*.crate; do
@@ -34,27 +34,27 @@ import re, sys
 from pathlib import Path
 
 ROOT = Path(sys.argv[1]).resolve()
-# What tests include may be missing.
-FOR_TESTS = re.compile(r"(^|/)tests?(/|\.rs$)")
-# A name, or how one begins that a macro goes on with.
+# Files that only tests include need not be packaged.
+TEST_PATH = re.compile(r"(^|/)tests?(/|\.rs$)")
+# Captures the included path, or its prefix if the path is built with concat!.
 INCLUDED = re.compile(r'include_(?:str|bytes)!\(\s*(?:concat!\(\s*)?"([^"]+)"')
 missing = []
 for crate in ROOT.iterdir():
     for file in crate.rglob("*.rs"):
-        if FOR_TESTS.search(file.relative_to(crate).as_posix()):
+        if TEST_PATH.search(file.relative_to(crate).as_posix()):
             continue
         text = file.read_text(encoding="utf-8").split("#[cfg(test)]\nmod tests {")[0]
         for name in INCLUDED.findall(text):
             path = (file.parent / name).resolve()
             if not path.exists() or not path.is_relative_to(crate):
-                missing.append(f"{file.relative_to(ROOT)} includes {name}, which its package does not have")
+                missing.append(f"{file.relative_to(ROOT)} includes {name}, which is missing from its package")
 sys.exit("\n".join(missing) or None)
 END
-        echo "$(names | wc -l) crates can be packed"
+        echo "$(names | wc -l) crates packaged"
         ;;
     --compile)
         pack
-        # With the profile of this workspace, so that what was compiled for it counts.
+        # Copy the workspace's profiles so that cargo can reuse compiled dependencies.
         {
             printf '[workspace]\nresolver = "3"\nmembers = ["kinfold*"]\n\n[patch.crates-io]\n'
             for folder in "$unpacked"/kinfold*; do
@@ -68,19 +68,19 @@ END
         ;;
     --publish)
         if grep -q '^license = "LicenseRef-not-chosen"' Cargo.toml; then
-            echo "nothing can be published yet: write the licence in Cargo.toml, see docs/releasing.md" >&2
+            echo "cannot publish without a licence: set it in Cargo.toml; see docs/architecture.md" >&2
             exit 1
         fi
         pack
         order=$(names)
         for name in $order; do
             echo "== $name"
-            # All were compiled together before.
+            # Skip verification, because --compile has already checked all crates together.
             until cargo publish --locked --no-verify --package "$name" 2>&1 | tee "$log"; do
                 if grep -qE 'already (exists|uploaded)' "$log"; then
                     break
                 elif grep -qE '429|Too Many Requests' "$log"; then
-                    echo "the registry takes only so many new crates at once: going on in ten minutes"
+                    echo "rate-limited by the registry; retrying in ten minutes"
                     sleep 610
                 else
                     exit 1

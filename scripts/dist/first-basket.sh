@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Does with a program what the README does first: starts three nodes, has two clients write the same
-# basket at two of them, and reads both merged at the third one.
+# Smoke test: starts three nodes, writes the same key through two of them, and checks that the third
+# returns the merged value.
 #
-#   scripts/dist/first-basket.sh COMMAND...
+#   scripts/dist/smoke-test.sh COMMAND...
 #
-# COMMAND is how to call the program, for example in another root file system.
+# COMMAND invokes kinfold, possibly through a wrapper such as chroot.
 set -euo pipefail
 kinfold=("$@")
 
@@ -16,13 +16,13 @@ if ! read -r line <&"${NODES[0]}"; then
     cat "$log" >&2
     exit 1
 fi
-mapfile -t at < <(grep --only-matching 'http://[0-9.:]*' <<<"$line")
+mapfile -t endpoints < <(grep --only-matching 'http://[0-9.:]*' <<<"$line")
 "${kinfold[@]}" put --endpoint "${at[0]}" baskets bob '{"apple":1}' >/dev/null
 "${kinfold[@]}" put --endpoint "${at[1]}" baskets bob '{"pear":2}' >/dev/null
 basket=$("${kinfold[@]}" get --endpoint "${at[2]}" baskets bob)
 kill -TERM "$nodes"
 wait "$nodes" || { cat "$log" >&2; exit 1; }
 if [[ $basket != '{"apple":1,"pear":2}' ]]; then
-    echo "the third node says $basket" >&2
+    echo "unexpected value from the third node: $basket" >&2
     exit 1
 fi

@@ -1,12 +1,11 @@
 #!/usr/bin/env python3
-"""Writes a container image as one file, without a daemon: a tar archive in the OCI image layout.
+"""Builds a container image as an OCI archive, without a container daemon.
 
     scripts/dist/image.py --output FILE --name NAME --version VERSION --date SECONDS \
-        [--license LICENSE] [--source URL] [--quick] ARCH=FOLDER...
+        [--license LICENSE] [--source URL] [--quick] ARCH=DIR...
 
-ARCH is what the image format calls a processor: amd64 or arm64. FOLDER has one folder for each
-layer, in the order of their names, and each of those is laid over `/`. The same files make the same
-image, bit for bit.
+ARCH is an OCI architecture: amd64 or arm64. Each subdirectory of DIR becomes a layer rooted at `/`,
+in name order. The output is reproducible.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ from pathlib import Path
 from typing import Any
 
 USER = 65532
-"""The node's user, who has no name anywhere and owns the data."""
+"""The numeric user and group ID that runs the node and owns its data."""
 
 DATA = "var/lib/kinfold"
-"""Where the node keeps its data: the only folder, besides `/tmp`, that its user may write to."""
+"""The data directory, which is the only path besides `/tmp` that the node can write to."""
 
 CONFIG = {
     "User": f"{USER}:{USER}",
@@ -40,7 +39,7 @@ CONFIG = {
     "Volumes": {f"/{DATA}": {}},
     "StopSignal": "SIGTERM",
 }
-"""How the program is started. deploy/container/Containerfile says the same."""
+"""The runtime configuration. Keep it in sync with deploy/container/Containerfile."""
 
 INDEX = "application/vnd.oci.image.index.v1+json"
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
@@ -49,7 +48,7 @@ LAYER = "application/vnd.oci.image.layer.v1.tar+gzip"
 
 
 class Layout:
-    """The archive that is being written, whose files are named by their digests."""
+    """Writes a tar archive in the OCI image layout, with content-addressed blobs."""
 
     def __init__(self, output: Path, date: int) -> None:
         self._tar = tarfile.open(output, "w", format=tarfile.USTAR_FORMAT)
@@ -62,7 +61,7 @@ class Layout:
         self._tar.addfile(entry, io.BytesIO(data))
 
     def blob(self, kind: str, data: bytes) -> dict[str, Any]:
-        """Keeps these bytes, and says how others refer to them."""
+        """Stores a blob and returns its OCI descriptor."""
         digest = hashlib.sha256(data).hexdigest()
         if digest not in self._known:
             self._known.add(digest)
@@ -77,7 +76,7 @@ class Layout:
 
 
 def layer(folder: Path, date: int) -> bytes:
-    """The files of a folder as a tar archive, with nothing of this machine in it."""
+    """Returns a directory as a tar archive with normalized ownership and timestamps."""
 
     def anybody(entry: tarfile.TarInfo) -> tarfile.TarInfo:
         owner = USER if entry.name == DATA else 0
@@ -97,7 +96,7 @@ def layer(folder: Path, date: int) -> bytes:
 def image(
     layout: Layout, arch: str, folder: Path, date: int, labels: dict[str, str], level: int
 ) -> dict[str, Any]:
-    """Keeps the image for one processor."""
+    """Stores the image for one architecture and returns its manifest descriptor."""
     created = datetime.fromtimestamp(date, timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
     layers, contents, history = [], [], []
     for part in sorted(path for path in folder.iterdir() if path.is_dir()):
@@ -125,15 +124,15 @@ def image(
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="writes a container image, without a daemon")
+    parser = argparse.ArgumentParser(description="Build an OCI image archive without a container daemon")
     parser.add_argument("--output", type=Path, required=True)
     parser.add_argument("--name", required=True)
     parser.add_argument("--version", required=True)
-    parser.add_argument("--date", type=int, required=True, help="in seconds since 1970")
+    parser.add_argument("--date", type=int, required=True, help="creation time, as a Unix timestamp")
     parser.add_argument("--license", default="")
     parser.add_argument("--source", default="")
-    parser.add_argument("--quick", action="store_true", help="pack it less")
-    parser.add_argument("folders", nargs="+", metavar="ARCH=FOLDER")
+    parser.add_argument("--quick", action="store_true", help="use faster compression")
+    parser.add_argument("roots", nargs="+", metavar="ARCH=DIR")
     said = parser.parse_args()
 
     known = {
@@ -148,7 +147,7 @@ def main() -> None:
     images, level = [], 1 if said.quick else 9
     for arch, _, folder in (pair.partition("=") for pair in said.folders):
         images.append(image(layout, arch, Path(folder), said.date, labels, level))
-    # Tools that copy an image from a file look for one name in it, for all processors.
+    # Tools that copy from an archive expect one reference, so nest a multi-architecture index.
     every = layout.document(INDEX, {"schemaVersion": 2, "mediaType": INDEX, "manifests": images})
     every["annotations"] = {"org.opencontainers.image.ref.name": said.version}
     index = {"schemaVersion": 2, "mediaType": INDEX, "manifests": [every]}

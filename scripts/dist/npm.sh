@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Packs the npm packages: the client, and the program for tests, with one package for each kind of
-# machine, of which npm installs the one that fits.
+# Builds the npm packages: the client, kinfold-server, and one binary package per platform. npm
+# installs only the binary package that matches the host.
 #
-#   scripts/dist/npm.sh VERSION LICENSE PROGRAMS OUTPUT
+#   scripts/dist/npm.sh VERSION LICENSE BINARIES OUTPUT
 #
-# PROGRAMS has a folder for each kind of machine, named as rustc names it, with bin/kinfold in it.
+# BINARIES has one directory per Rust target triple, each containing bin/kinfold.
 # LICENSE may be empty.
 set -euo pipefail
 (($# == 4)) || { sed -n '5s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
@@ -14,15 +14,15 @@ cd "$(dirname "$0")/../.."
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# fill FOLDER KEY=JSON...: says so in its package.json.
+# set_fields DIR KEY=JSON...: sets fields in DIR/package.json.
 fill() {
     node --input-type=module - "$@" <<'END'
 import { readFileSync, writeFileSync } from "node:fs";
 
-const [folder, ...said] = process.argv.slice(2);
-const file = `${folder}/package.json`;
+const [directory, ...pairs] = process.argv.slice(2);
+const file = `${directory}/package.json`;
 const manifest = JSON.parse(readFileSync(file, "utf8"));
-for (const pair of said) {
+for (const pair of pairs) {
   const [key] = pair.split("=", 1);
   manifest[key] = JSON.parse(pair.slice(key.length + 1));
 }
@@ -33,7 +33,7 @@ pack() { npm pack --silent --ignore-scripts --pack-destination "$output" "$1" >/
 
 common=("version=\"$version\"")
 [[ ! $license ]] || common+=("license=\"$license\"")
-# The registry compares it with where the package was built.
+# The registry checks the repository URL against the build provenance.
 [[ ! ${REPOSITORY:-} ]] || common+=("repository={\"type\":\"git\",\"url\":\"git+$REPOSITORY.git\"}")
 
 optional=
@@ -51,7 +51,7 @@ for program in "$programs"/*/bin/kinfold; do
     name=kinfold-server-$os-$cpu
     mkdir "$work/$name"
     install -m 755 "$program" "$work/$name/kinfold"
-    echo "{\"name\": \"$name\", \"description\": \"The program of kinfold-server for $os on $cpu\"}" \
+    echo "{\"name\": \"$name\", \"description\": \"The kinfold-server binary for $os on $cpu\"}" \
         >"$work/$name/package.json"
     fill "$work/$name" "${common[@]}" 'files=["kinfold"]' "os=[\"$os\"]" "cpu=[\"$cpu\"]" ${libc:+"$libc"}
     pack "$work/$name"
@@ -63,7 +63,7 @@ if [[ $optional ]]; then
     pack "$work/kinfold-server"
 fi
 
-# The client is built where its sources are.
+# Build the client in its source directory, then package a copy.
 cd clients/typescript
 [[ -d node_modules ]] || npm ci --ignore-scripts --no-audit --no-fund --silent
 node build.js >&2

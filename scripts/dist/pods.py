@@ -1,13 +1,12 @@
 #!/usr/bin/env python3
-"""Runs the pods of deploy/kubernetes/kinfold.yaml on this machine, without Kubernetes: does the cluster
-form, take a basket, survive a node that comes back elsewhere and one without its volume, grow and
-shrink?
+"""Runs the pods of deploy/kubernetes/kinfold.yaml locally, without Kubernetes. Tests bootstrap,
+reads and writes, a pod address change, a lost volume, and scaling up and down.
 
-    scripts/dist/pods.py FOLDER
+    scripts/dist/pods.py DIR
 
-FOLDER is what `umoci unpack` made of the image. Each pod gets the variables, the files and the user that
-the manifest and the image say, and an address of its own on loopback, which a file of hosts stands in
-for DNS to tell. Needs root, and PyYAML.
+DIR is the image as extracted by `umoci unpack`. Each pod gets the environment, files and user from
+the manifest and image, plus its own loopback address. A hosts file replaces DNS. Requires root and
+PyYAML.
 """
 
 from __future__ import annotations
@@ -29,18 +28,18 @@ import yaml
 MANIFEST = Path(__file__).parents[2] / "deploy/kubernetes/kinfold.yaml"
 
 PATIENCE = 120.0
-"""Seconds that a step may take on a busy machine; it takes a few."""
+"""The timeout per step, generous enough for a heavily loaded machine."""
 
 MOUNT = """
 while [ "$1" != -- ]; do mount --bind "$1" "$2"; shift 2; done
 shift
 exec "$@"
 """
-"""Lays volumes over folders of the image, for one process alone."""
+"""Bind-mounts volumes into the image, then runs a command. Used in a private mount namespace."""
 
 
 class Pods:
-    """The pods of the StatefulSet, by their numbers."""
+    """The pods of the StatefulSet, identified by ordinal."""
 
     def __init__(self, image: Path, work: Path) -> None:
         documents = list(yaml.safe_load_all(MANIFEST.read_text(encoding="utf-8")))
@@ -67,7 +66,7 @@ class Pods:
         return spec
 
     def _environment(self, number: int) -> dict[str, str]:
-        """The image's variables and the pod's, which may name each other."""
+        """Merges the image's and the pod's environment, expanding `$(NAME)` references."""
         said = dict(pair.split("=", 1) for pair in self._process["env"])
         for variable in self._spec()["containers"][0]["env"]:
             value = variable.get("value")
@@ -95,7 +94,7 @@ class Pods:
         return ["unshare", "--mount", "sh", "-c", MOUNT, "sh", *mounts, "--", *chroot]
 
     def run(self, number: int, *command: str, key: str | None = None) -> str:
-        """What `kubectl exec` does."""
+        """Runs a command in a pod, like `kubectl exec`, and returns its output."""
         environment = self._environment(number)
         environment["KINFOLD_ENDPOINT"] = f"http://{self._addresses.get(number, 'nowhere')}:8101"
         if key:
@@ -104,11 +103,11 @@ class Pods:
             self._command(number, *command), env=environment, capture_output=True, check=False
         )
         if told.returncode:
-            sys.exit(f"{self.name(number)}: {' '.join(command)} fails:\n{told.stderr.decode()}")
+            sys.exit(f"{self.name(number)}: {' '.join(command)} failed:\n{told.stderr.decode()}")
         return told.stdout.decode()
 
     def start(self, number: int) -> None:
-        """Starts a pod, each time at another address."""
+        """Starts a pod with a new IP address."""
         self._started += 1
         address = f"127.0.{self._started}.1"
         self._addresses[number] = address
@@ -122,7 +121,7 @@ class Pods:
             )
 
     def lose(self, number: int) -> None:
-        """The machine of a pod is gone."""
+        """Kills a pod to simulate a host failure."""
         self._running[number].send_signal(signal.SIGKILL)
         self._running[number].wait()
 
@@ -130,7 +129,7 @@ class Pods:
         shutil.rmtree(self._work / f"data-{number}")
 
     def wait_ready(self, *numbers: int) -> None:
-        """Until the readiness probe of these pods succeeds."""
+        """Waits until the readiness probe succeeds for each of the given pods."""
         until = time.monotonic() + PATIENCE
         for number in numbers:
             probe = ["curl", "--silent", "--fail", "--output", "/dev/null"]
@@ -162,47 +161,47 @@ def play(pods: Pods) -> None:
     def expect(number: int, basket: str) -> None:
         found = pods.run(number, "kinfold", "get", "baskets", "bob", key=key)
         if json.loads(found) != json.loads(basket):
-            sys.exit(f"{pods.name(number)} says {found}, and not {basket}")
+            sys.exit(f"{pods.name(number)} returned {found}, expected {basket}")
 
     pods.run(0, "kinfold", "table", "set", "baskets", "--reconciler", "cart-union", key=key)
     put(0, '{"apple":1}')
     put(1, '{"pear":2}')
     expect(2, '{"apple":1,"pear":2}')
-    print("three pods find each other, and merge a basket")
+    print("three pods formed a cluster and merged concurrent writes")
 
     pods.lose(1)
     put(0, '{"plum":3}')
     pods.start(1)
     pods.wait_ready(1)
     expect(1, '{"apple":1,"pear":2,"plum":3}')
-    print("one that comes back at another address is known")
+    print("a pod rejoined with a new address")
 
     pods.lose(0)
     pods.lose_volume(0)
     pods.start(0)
     pods.wait_ready(0)
     expect(0, '{"apple":1,"pear":2,"plum":3}')
-    print("one that lost its volume is filled again")
+    print("a pod was rebuilt after losing its volume")
 
     pods.start(pods.replicas)
     pods.wait_ready(pods.replicas)
     expect(pods.replicas, '{"apple":1,"pear":2,"plum":3}')
-    print("a fourth one joins")
+    print("a fourth pod joined")
 
     pods.run(pods.replicas, "kinfold", "cluster", "leave", key=key)
     until = time.monotonic() + PATIENCE
     while pods.name(pods.replicas) in pods.run(0, "kinfold", "cluster", "status", key=key):
         if time.monotonic() > until:
-            sys.exit(f"{pods.name(pods.replicas)} does not leave")
+            sys.exit(f"{pods.name(pods.replicas)} did not leave the cluster")
         time.sleep(0.2)
-    print("it leaves again")
+    print("the fourth pod left")
 
 
 def main() -> None:
     if len(sys.argv) != 2:
-        sys.exit("usage: scripts/dist/pods.py FOLDER")
+        sys.exit("usage: scripts/dist/pods.py DIR")
     with tempfile.TemporaryDirectory() as work:
-        # The pods' user goes through it.
+        # The pods' unprivileged user must be able to traverse this directory.
         Path(work).chmod(0o755)
         pods = Pods(Path(sys.argv[1]), Path(work))
         try:

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Puts together what an image of the program has in its root file system, as layers for image.py: the
-# libraries that the program links and the certificates of the usual authorities, from the packages of
-# this Debian or Ubuntu, and the program. Prints what the image format calls the processor.
+# Assembles the container's root file system as layers for image.py: the binary, and shared
+# libraries and CA certificates from the host's Debian or Ubuntu release. Prints the OCI
+# architecture name.
 #
-#   scripts/dist/root.sh PROGRAM FOLDER
+#   scripts/dist/root.sh BINARY DIR
 #
-# Needs no root, and the program may be for another processor.
+# Does not require root, and supports cross-compiled binaries.
 set -euo pipefail
 (($# == 2)) || { sed -n '6s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 program=$1 folder=$2
@@ -13,10 +13,10 @@ program=$1 folder=$2
 case $(LC_ALL=C readelf --file-header "$program" | sed -n 's/^ *Machine: *//p') in
     *X86-64*) arch=amd64 ;;
     *AArch64*) arch=arm64 ;;
-    *) echo "$program is no program for Linux on x86-64 or arm64" >&2 && exit 1 ;;
+    *) echo "$program is not a Linux binary for x86-64 or arm64" >&2 && exit 1 ;;
 esac
 
-# Packages are fetched beside those of this machine, whose lists and architecture stay as they are.
+# Use a private apt state, so that the host's package lists and architectures are unchanged.
 state=$PWD/target/dist-packages/$arch
 mkdir -p "$state"/{lists,archives}/partial
 apt=(-qq -o APT::Architecture="$arch" -o APT::Architectures::="$arch" -o Dir::State::lists="$state/lists"
@@ -34,7 +34,7 @@ for package in "${packages[@]}"; do
     dpkg-deb --extract "$state/$package"_*.deb "$unpacked"
 done
 
-# The first layer changes seldom, the second with each release.
+# The base layer rarely changes, so keep it separate from the binary.
 base=$folder/1-base
 mkdir -p "$base"/{etc/ssl/certs,tmp,var/lib/kinfold} "$folder/2-program/usr/bin"
 chmod 1777 "$base/tmp"
@@ -44,19 +44,19 @@ interpreter=$(readelf --program-headers --wide "$program" | sed -n 's/.*interpre
 for library in $needed "${interpreter##*/}"; do
     found=$(find "$unpacked" -name "$library" -type f | head -n 1)
     [[ $found ]] || found=$(find "$unpacked" -name "$library" | head -n 1)
-    [[ $found ]] || { echo "no package is named for $library here" >&2; exit 1; }
+    [[ $found ]] || { echo "no downloaded package provides $library" >&2; exit 1; }
     mkdir -p "$base/$(dirname "${found#"$unpacked"/}")"
     cp --dereference "$found" "$base/${found#"$unpacked"/}"
 done
-# Where the program looks for what loads it.
+# Link the dynamic loader at the path that the binary expects.
 if [[ ! -e $base$interpreter ]]; then
     mkdir -p "$base$(dirname "$interpreter")"
     ln -s "/${found#"$unpacked"/}" "$base$interpreter"
 fi
-# How the resolver of the C library finds names: what a cluster says of itself in /etc/hosts, then DNS.
+# Resolve host names through /etc/hosts first, then DNS.
 echo "hosts: files dns" >"$base/etc/nsswitch.conf"
 for package in "${packages[@]}"; do
-    # That of some packages is a link into another one.
+    # In some packages, the copyright file is a link into a package that was not downloaded.
     said=$unpacked/usr/share/doc/$package/copyright
     [[ ! -e $said ]] || install -D --mode=644 "$said" "$base/usr/share/doc/$package/copyright"
 done

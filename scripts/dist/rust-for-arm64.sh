@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Puts together a Rust that builds for Linux on arm64, from Debian's packages, for machines where
-# `rustup target add` cannot fetch. Prints the path of its compiler, for RUSTC.
+# Assembles a Rust cross toolchain for arm64 Linux from Debian packages, for hosts where `rustup
+# target add` cannot download. Prints the compiler's path, for use as RUSTC.
 #
 #   scripts/dist/rust-for-arm64.sh
 #
-# It is the compiler of scripts/install-wasm-toolchain.sh, which has the conditions, with the standard
-# library of the same package for arm64.
+# Adds the arm64 standard library to the compiler from scripts/install-wasm-toolchain.sh. See that
+# script for the requirements.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -15,7 +15,7 @@ if [[ ! -e $prefix/rustc ]]; then
     scripts/install-wasm-toolchain.sh >&2
     rm -rf "$prefix.new"
     cp --archive "$caches/wasm-toolchain" "$prefix.new"
-    # The lists of packages for another processor, beside those of this machine.
+    # Keep the arm64 package lists separate from the host's.
     apt=(-qq -o APT::Architecture=arm64 -o APT::Architectures::=arm64 -o APT::Sandbox::User=root
         -o Dir::State::lists="$prefix.new/lists" -o Dir::State::status=/dev/null -o Dir::Cache="$prefix.new/cache")
     mkdir -p "$prefix.new"/{lists,cache/archives}/partial
@@ -23,7 +23,7 @@ if [[ ! -e $prefix/rustc ]]; then
     (cd "$prefix.new" && apt-get "${apt[@]}" download libstd-rust-web-dev >&2)
     dpkg-deb --extract "$prefix.new"/libstd-rust-web-dev_*.deb "$prefix.new"
     rm -rf "$prefix.new"/{lists,cache,*.deb}
-    # Its libraries are for itself, and not for what cargo starts beside it.
+    # A wrapper sets the library path for rustc only, not for other tools that cargo runs.
     cat >"$prefix.new/rustc" <<END
 #!/bin/sh
 LD_LIBRARY_PATH=$prefix/usr/lib/x86_64-linux-gnu exec $prefix/usr/bin/rustc "\$@"
@@ -32,6 +32,6 @@ END
     rm -rf "$prefix"
     mv "$prefix.new" "$prefix"
 fi
-# Both libraries have to be of one release, and Debian may have got a new one meanwhile.
+# The arm64 library must match the compiler's version, and Debian may have updated it since.
 "$prefix/rustc" --print target-libdir --target aarch64-unknown-linux-gnu | xargs test -d
 echo "$prefix/rustc"

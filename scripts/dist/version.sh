@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Prints the release that these sources make, which Cargo.toml says. Fails if another file says a
-# different one, and names it.
+# Prints the workspace version from Cargo.toml. Fails and lists the files if any other file has a
+# different version.
 #
 #   scripts/dist/version.sh
 set -euo pipefail
@@ -10,24 +10,24 @@ version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"$/\1/p' Car
 [[ $version ]] || { echo "Cargo.toml has no version under [workspace.package]" >&2; exit 1; }
 
 wrong=
-# says FILE WHAT VERSION...: each of these versions is to be that of the release.
+# check_version FILE LABEL VERSION...: reports each VERSION that differs from the workspace's.
 says() {
     local file=$1 what=$2 found
     shift 2
     (($#)) || set -- none
     for found; do
         [[ $found = "$version" ]] || {
-            echo "$file: $what is $found, and the release is $version, says Cargo.toml" >&2
+            echo "$file: $what is $found, but the workspace version is $version" >&2
             wrong=yes
         }
     done
 }
-# matches FILE PATTERN: what the first group of the pattern matches, on all lines.
+# matches FILE PATTERN: prints the first capture group of each matching line.
 matches() { sed -n "s/$2/\1/p" "$1"; }
 
-# shellcheck disable=SC2046  # Versions have no blanks.
+# shellcheck disable=SC2046  # Versions contain no whitespace.
 {
-    says Cargo.toml "a crate of the workspace" \
+    says Cargo.toml "a workspace crate" \
         $(matches Cargo.toml '^kinfold-.*version = "=\([^"]*\)".*')
     says clients/python/pyproject.toml "the client" \
         $(matches clients/python/pyproject.toml '^version = "\(.*\)"$')
@@ -35,8 +35,8 @@ matches() { sed -n "s/$2/\1/p" "$1"; }
         $(matches clients/typescript/package.json '^  "version": "\(.*\)",$')
     says deploy/debian/changelog "the newest entry" \
         $(matches deploy/debian/changelog '^kinfold (\(.*\)) .*' | head -n 1)
-    says docs/CHANGELOG.md "the newest release" \
-        $(matches docs/CHANGELOG.md '^## \([0-9][^ ]*\).*' | head -n 1)
+    says docs/upgrading.md "the newest release" \
+        $(matches docs/upgrading.md '^## \([0-9][^ ]*\).*' | head -n 1)
     says deploy/kubernetes/kinfold.yaml "the image" \
         $(matches deploy/kubernetes/kinfold.yaml '^ *image: .*:\([^:]*\)$')
 }
