@@ -1,4 +1,4 @@
-/** A cluster that asks for keys. */
+/** Tests the console on a cluster with authentication enabled. */
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 import { mkdtempSync, rmSync } from 'node:fs';
@@ -53,41 +53,41 @@ async function show(page, key) {
   await dialog.waitFor({ state: 'detached' });
 }
 
-test('the page opens without a key, asks for one, and keeps it out of every address', async () => {
+test('the console prompts for an access key and never puts it in a URL', async () => {
   const { page, check } = await open(browser, node, '#/tables');
   const alert = page.getByRole('alert');
-  await alert.getByRole('button', { name: 'Show a key…' }).click();
+  await alert.getByRole('button', { name: 'Enter access key…' }).click();
   await show(page, 'kf_nonsense');
-  await alert.getByText('Show a key that this cluster knows.').waitFor();
-  await alert.getByRole('button', { name: 'Show a key…' }).click();
+  await alert.getByText('Enter a valid access key.').waitFor();
+  await alert.getByRole('button', { name: 'Enter access key…' }).click();
   await show(page, admin);
   await page.getByRole('link', { name: 'salaries' }).waitFor();
   assert.equal(page.url().includes('kf_'), false);
   assert.equal(await page.evaluate(() => localStorage.length + document.cookie.length), 0);
   await page.reload();
   await page.getByRole('link', { name: 'salaries' }).waitFor();
-  await page.getByRole('button', { name: 'Key in use' }).click();
-  await page.getByRole('button', { name: 'Forget the key' }).click();
+  await page.getByRole('button', { name: 'Access key set' }).click();
+  await page.getByRole('button', { name: 'Clear key' }).click();
   await alert.waitFor();
   assert.equal(await page.getByRole('link', { name: 'salaries' }).count(), 0);
   await check();
 });
 
-test('a key for one table shows that table, and says what it lacks for others', async () => {
+test('a key scoped to one table can use it, and other pages name the missing permission', async () => {
   const { page, check } = await open(browser, node, '#/tables');
-  await page.getByRole('button', { name: 'Show a key…' }).click();
+  await page.getByRole('button', { name: 'Enter access key…' }).click();
   await show(page, shop);
   await page.getByRole('link', { name: 'carts' }).click();
   await page.getByText('No items.').first().waitFor();
-  await page.getByRole('button', { name: 'Write an item…' }).click();
+  await page.getByRole('button', { name: 'Create item…' }).click();
   const dialog = page.getByRole('dialog');
   await dialog.getByLabel('Key', { exact: true }).fill('bob');
   await dialog.getByLabel('Value').fill('1');
-  await dialog.getByRole('button', { name: 'Write' }).click();
-  await page.getByText('One value, no conflict').first().waitFor();
+  await dialog.getByRole('button', { name: 'Save' }).click();
+  await page.getByText('Single value, no conflict').first().waitFor();
   await page.goto(`${node.page}/console#/tables/salaries`);
-  await page.getByRole('alert').getByText('It takes a key with the grant read:salaries').waitFor();
+  await page.getByRole('alert').getByText('Your access key needs the permission read:salaries').waitFor();
   await page.goto(`${node.page}/console#/cluster`);
-  await page.getByRole('alert').getByText('It takes a key with the grant').first().waitFor();
+  await page.getByRole('alert').getByText('Your access key needs the permission').first().waitFor();
   await check();
 });

@@ -1,5 +1,5 @@
 /**
- * A browser that notices what a page must not do.
+ * Browser helpers that detect script errors, security violations and accessibility problems.
  */
 import assert from 'node:assert/strict';
 import { existsSync, readFileSync } from 'node:fs';
@@ -13,15 +13,15 @@ function findChromium() {
   const names = ['chromium', 'chromium-browser', 'google-chrome'];
   const paths = folders.flatMap((folder) => names.map((name) => join(folder, name)));
   const found = paths.find(existsSync);
-  if (!found) throw new Error('there is no chromium on the PATH');
+  if (!found) throw new Error('chromium not found on PATH');
   return found;
 }
 
 export const launch = () => chromium.launch({ executablePath: findChromium() });
 
 /**
- * Opens the console at this address. `check` fails if the page asked another site, broke its own
- * policy, ran into an error, or ran what came as a key or a value.
+ * Opens a console route. The returned `check` fails if the page contacted another origin, violated
+ * its Content Security Policy, threw an error or executed an injected script.
  */
 export async function open(browser, node, hash = '', options = {}) {
   const context = await browser.newContext({ viewport: { width: 1400, height: 900 }, ...options });
@@ -30,18 +30,18 @@ export async function open(browser, node, hash = '', options = {}) {
   const wrong = [];
   page.on('pageerror', (error) => wrong.push(`error: ${error.stack}`));
   page.on('console', (message) => {
-    // The browser notes each answer that is no 2xx; those that the page asks for are fine.
+    // The browser logs every non-2xx response, including those that the console expects.
     const isStatus = message.text().startsWith('Failed to load resource');
     if (message.type() === 'error' && !isStatus) wrong.push(`console: ${message.text()}`);
   });
   page.on('dialog', async (dialog) => {
-    wrong.push(`a script ran: ${dialog.message()}`);
+    wrong.push(`injected script ran: ${dialog.message()}`);
     await dialog.dismiss();
   });
   page.on('request', (request) => {
     const { origin, protocol } = new URL(request.url());
-    if (protocol !== 'data:' && origin !== node.page) wrong.push(`asked ${request.url()}`);
-    if (/kf_/u.test(request.url())) wrong.push(`a key in ${request.url()}`);
+    if (protocol !== 'data:' && origin !== node.page) wrong.push(`cross-origin request: ${request.url()}`);
+    if (/kf_/u.test(request.url())) wrong.push(`access key in URL: ${request.url()}`);
   });
   await page.goto(`${node.page}/console${hash}`);
   return {
@@ -55,18 +55,18 @@ export async function open(browser, node, hash = '', options = {}) {
 
 const AXE = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8');
 
-/** What makes a page hard to use with a screen reader, with a keyboard or for weak eyes. */
+/** Returns the accessibility violations that axe-core finds on the page. */
 export async function barriers(page) {
   await page.evaluate(AXE);
   const { violations } = await page.evaluate(() => globalThis.axe.run(document));
   return violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`);
 }
 
-/** Presses Tab until this has the focus: as those do who have no mouse. */
+/** Presses Tab until the element has the focus, and throws if it is never reached. */
 export async function tabTo(page, locator) {
   for (let presses = 0; presses < 60; presses += 1) {
     if (await locator.evaluate((element) => element === document.activeElement)) return;
     await page.keyboard.press('Tab');
   }
-  throw new Error(`${locator} is not reached with Tab`);
+  throw new Error(`${locator} is not reachable with Tab`);
 }

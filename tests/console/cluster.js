@@ -1,5 +1,5 @@
 /**
- * Nodes of their own for the tests: real processes, on free ports of this machine.
+ * Starts test clusters as real processes on free local ports.
  */
 import { spawn, spawnSync } from 'node:child_process';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
@@ -11,21 +11,21 @@ import { serve } from './serve.js';
 
 export const ROOT = fileURLToPath(new URL('../../', import.meta.url));
 export const KINFOLD = process.env.KINFOLD_BIN ?? join(ROOT, 'target/debug/kinfold');
-/** Longer than this nothing takes that works, however busy the machine is. */
+/** The timeout for every wait, generous enough for a heavily loaded machine. */
 export const PATIENCE_MS = 120_000;
 
-/** Waits until something is so. */
+/** Polls until the condition returns a truthy value, and returns that value. */
 export async function until(what, isSo) {
   const end = Date.now() + PATIENCE_MS;
   for (;;) {
     const found = await isSo();
     if (found) return found;
-    if (Date.now() > end) throw new Error(`not within ${PATIENCE_MS} ms: ${what}`);
+    if (Date.now() > end) throw new Error(`timed out after ${PATIENCE_MS} ms waiting for: ${what}`);
     await new Promise((resolve) => setTimeout(resolve, 100));
   }
 }
 
-/** Ports that were free a moment ago. */
+/** Returns ports that are currently free. They are not reserved. */
 export async function freePorts(count) {
   const servers = [];
   for (let at = 0; at < count; at += 1) {
@@ -38,7 +38,7 @@ export async function freePorts(count) {
   return ports;
 }
 
-/** Runs a command of the program, and returns what it prints. */
+/** Runs a kinfold command and returns its standard output. */
 export function run(...words) {
   const { status, stdout, stderr } = spawnSync(KINFOLD, words, { encoding: 'utf8', env: {} });
   if (status !== 0) throw new Error(`kinfold ${words.join(' ')}: ${stderr}`);
@@ -46,8 +46,8 @@ export function run(...words) {
 }
 
 /**
- * Starts nodes `a`, `b`, … With `CONSOLE_SOURCES=1` the console comes from its sources and not
- * from the program, so that an edit needs no build.
+ * Starts nodes `a`, `b` and so on. With `CONSOLE_SOURCES=1`, serves the console from the source
+ * tree instead of the binary, so that edits need no rebuild.
  */
 export async function start({ count = 3, access = '' } = {}) {
   const folder = mkdtempSync(join(tmpdir(), 'kinfold-console-'));
@@ -86,7 +86,7 @@ export async function start({ count = 3, access = '' } = {}) {
     });
   return {
     nodes,
-    folder,
+    directory: folder,
     kill: end,
     async stop() {
       await Promise.all(nodes.map(end));
@@ -99,7 +99,7 @@ export async function start({ count = 3, access = '' } = {}) {
   };
 }
 
-/** Sends a request as another client would, and fails unless it went well. */
+/** Sends a request directly to a node. Throws unless the status is 2xx or 300 (siblings). */
 export async function send(node, method, path, body, headers = {}) {
   const text = body === undefined || typeof body === 'string' || body instanceof Uint8Array;
   const answer = await fetch(`${node.url}/${path}`, {
@@ -113,9 +113,9 @@ export async function send(node, method, path, body, headers = {}) {
   return answer;
 }
 
-/** Waits until all nodes have each other and their data. */
+/** Waits until all nodes are up, rebalancing is complete and no partition is under-replicated. */
 export function settled({ nodes }) {
-  return until('the cluster is whole', async () => {
+  return until('the cluster is healthy', async () => {
     const states = await Promise.all(
       nodes.map(async (node) => (await send(node, 'GET', 'v1/cluster')).json()),
     );

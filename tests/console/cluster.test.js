@@ -1,4 +1,4 @@
-/** The cluster, while all is well, with a node down, and when this node is gone itself. */
+/** Tests the Cluster page on a healthy cluster and after a node failure. */
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 import { launch, open, tabTo } from './browser.js';
@@ -21,7 +21,7 @@ after(async () => {
   await cluster?.stop();
 });
 
-test('the files come with headers that keep other scripts out', async () => {
+test('console files are served with a restrictive Content Security Policy', async () => {
   for (const path of ['console', 'console/main.js', 'console/style.css']) {
     const answer = await fetch(`${a.page}/${path}`);
     assert.equal(answer.status, 200);
@@ -30,14 +30,14 @@ test('the files come with headers that keep other scripts out', async () => {
   assert.equal((await fetch(`${a.page}/console/nothing.js`)).status, 404);
 });
 
-test('an item is located on the ring, and the address says which', async () => {
+test('locating an item shows its preference list and survives a reload', async () => {
   const { page, check } = await open(browser, a);
   await page.getByText('All 3 nodes are up.').first().waitFor();
-  await page.getByRole('img', { name: /^The ring of 256 partitions/u }).waitFor();
+  await page.getByRole('img', { name: /^Hash ring with 256 partitions/u }).waitFor();
   await tabTo(page, page.getByLabel('Partition key'));
   await page.keyboard.type('al/ice');
   await page.keyboard.press('Enter');
-  const nodes = page.getByRole('table', { name: 'Nodes of this item' });
+  const nodes = page.getByRole('table', { name: 'Preference list' });
   await nodes.waitFor();
   assert.equal(await nodes.locator('tbody').getByRole('row').count(), 3);
   await page.reload();
@@ -46,10 +46,10 @@ test('an item is located on the ring, and the address says which', async () => {
   await check();
 });
 
-test('a page that nobody sees asks nothing', async () => {
+test('a hidden tab stops polling', async () => {
   const { page, check } = await open(browser, a);
   await page.getByText('All 3 nodes are up.').first().waitFor();
-  // Each round begins with this one.
+  // Each poll starts with a request for the cluster status.
   let rounds = 0;
   page.on('request', (request) => (rounds += request.url().endsWith('/v1/cluster') ? 1 : 0));
   const hide = (isHidden) =>
@@ -57,18 +57,18 @@ test('a page that nobody sees asks nothing', async () => {
       Object.defineProperty(document, 'hidden', { value, configurable: true });
       document.dispatchEvent(new Event('visibilitychange'));
     }, isHidden);
-  await until('it asks while it is seen', () => rounds > 0);
+  await until('the visible tab polls', () => rounds > 0);
   await hide(true);
   rounds = 0;
-  // Two rounds' time. A slow machine makes this test no stricter.
+  // Wait for two polling intervals. A slow machine cannot make this assertion fail.
   await page.waitForTimeout(5_000);
   assert.equal(rounds, 0);
   await hide(false);
-  await until('it asks again', () => rounds > 0);
+  await until('polling resumes', () => rounds > 0);
   await check();
 });
 
-test('a node that dies is shown, and its own page leads to the others', async () => {
+test('a failed node is shown as down, and its console links to the other nodes', async () => {
   const [, b, c] = cluster.nodes;
   const seen = await open(browser, a);
   const left = await open(browser, c);
@@ -85,14 +85,14 @@ test('a node that dies is shown, and its own page leads to the others', async ()
   const link = alert.getByRole('link', { name: 'Node b' }).first();
   assert.equal(await link.getAttribute('href'), `${b.url}/console#/cluster`);
 
-  // Items are read and written all the same.
+  // Reads and writes still succeed with one node down.
   await seen.page.goto(`${a.page}/console#/tables/raw`);
-  await seen.page.getByRole('button', { name: 'Write an item…' }).click();
+  await seen.page.getByRole('button', { name: 'Create item…' }).click();
   const dialog = seen.page.getByRole('dialog');
   await dialog.getByLabel('Key', { exact: true }).fill('still');
   await dialog.getByLabel('Value').fill('"here"');
-  await dialog.getByRole('button', { name: 'Write' }).click();
-  await seen.page.getByText('One value, no conflict').first().waitFor();
+  await dialog.getByRole('button', { name: 'Save' }).click();
+  await seen.page.getByText('Single value, no conflict').first().waitFor();
   await seen.check();
   await left.check();
 });

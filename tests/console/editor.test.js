@@ -1,4 +1,4 @@
-/** The example of an editor: two windows, one of which loses its network, while a node dies. */
+/** Tests the example collaborative editor with lost responses, offline edits and a node failure. */
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
@@ -36,29 +36,29 @@ async function windowOn(note) {
   page.on('pageerror', (error) => errors.push(error));
   await page.goto(`${site}/?note=${note}`);
   const area = page.getByRole('textbox');
-  const says = (words) => page.getByRole('status').getByText(words).waitFor();
-  await says(/^Saved$/u);
+  const expectStatus = (words) => page.getByRole('status').getByText(words).waitFor();
+  await expectStatus(/^Saved$/u);
   return {
     page,
     context,
-    says,
-    async types(key, text) {
+    expectStatus,
+    async type(key, text) {
       await area.press(key);
       await page.keyboard.type(text, { delay: 15 });
     },
-    async shows(text) {
+    async expectText(text) {
       const isShown = until(text, async () => (await area.inputValue()) === text);
       await isShown.catch(async () => assert.equal(await area.inputValue(), text));
-      await says(/^Saved$/u);
+      await expectStatus(/^Saved$/u);
       assert.deepEqual(errors, []);
     },
   };
 }
 
-test('a save whose answer is lost counts once', async () => {
+test('a save retried after a lost response is applied once', async () => {
   const ann = await windowOn('lost');
   const path = 'v1/tables/texts/items/lost';
-  // The second time somebody writes at the same node before the window asks again.
+  // In the second case, another client writes through the same node before the editor retries.
   for (const [letter, other, shown] of [
     ['a', null, 'a'],
     ['b', { at: 0, insert: '> ' }, '> ab'],
@@ -72,39 +72,39 @@ test('a save whose answer is lost counts once', async () => {
       if (other) await send(node, 'POST', `${path}/operations`, other, { 'Idempotency-Key': 'k' });
       return route.abort();
     });
-    await ann.types('End', letter);
-    await until('the answer is lost', () => isLost);
-    await ann.shows(shown);
+    await ann.type('End', letter);
+    await until('the response is dropped', () => isLost);
+    await ann.expectText(shown);
   }
-  await ann.types('End', 'c');
-  await (await windowOn('lost')).shows('> abc');
+  await ann.type('End', 'c');
+  await (await windowOn('lost')).expectText('> abc');
 });
 
-test('both texts merge', async () => {
+test('concurrent edits merge, including offline edits during a node failure', async () => {
   const [ann, bob] = [await windowOn('shopping'), await windowOn('shopping')];
-  await ann.types('End', 'buy tea');
-  await bob.shows('buy tea');
+  await ann.type('End', 'buy tea');
+  await bob.expectText('buy tea');
   assert.deepEqual(await barriers(bob.page), []);
 
-  await Promise.all([ann.types('Home', 'Please '), bob.types('End', ' and milk')]);
-  for (const window of [ann, bob]) await window.shows('Please buy tea and milk');
+  await Promise.all([ann.type('Home', 'Please '), bob.type('End', ' and milk')]);
+  for (const window of [ann, bob]) await window.expectText('Please buy tea and milk');
 
   await bob.context.setOffline(true);
-  await bob.types('End', ', and <b>figs</b> 🍎');
-  await bob.says('Not saved yet');
+  await bob.type('End', ', and <b>figs</b> 🍎');
+  await bob.expectStatus('Not saved yet');
   const ring = await (await send(cluster.nodes[0], 'GET', 'v1/cluster/ring/texts/shopping')).json();
   await cluster.kill(cluster.nodes.find(({ name }) => name === ring.preference_list[0].node));
-  await ann.types('Home', 'Today: ');
-  await ann.shows('Today: Please buy tea and milk');
+  await ann.type('Home', 'Today: ');
+  await ann.expectText('Today: Please buy tea and milk');
 
   await bob.context.setOffline(false);
   const merged = 'Today: Please buy tea and milk, and <b>figs</b> 🍎';
-  for (const window of [ann, bob]) await window.shows(merged);
+  for (const window of [ann, bob]) await window.expectText(merged);
 
   await ann.page.getByLabel('Cut this window off').check();
-  await ann.types('End', '!');
-  await bob.types('Home', '1. ');
-  await bob.shows(`1. ${merged}`);
+  await ann.type('End', '!');
+  await bob.type('Home', '1. ');
+  await bob.expectText(`1. ${merged}`);
   await ann.page.getByLabel('Cut this window off').uncheck();
-  for (const window of [ann, bob]) await window.shows(`1. ${merged}!`);
+  for (const window of [ann, bob]) await window.expectText(`1. ${merged}!`);
 });

@@ -1,6 +1,6 @@
 /**
- * Serves the console from the folder of its sources, in front of a node that answers everything
- * else: to work on it without building the program each time.
+ * A development server that serves the console from the source tree and proxies all other requests
+ * to a node, so that edits need no rebuild.
  *
  *     node tests/console/serve.js http://127.0.0.1:8101 9700
  */
@@ -13,7 +13,7 @@ const FOLDER = new URL('../../src/api/console/', import.meta.url);
 const RUST = new URL('../../src/api/console.rs', import.meta.url);
 const TYPES = { '.html': 'text/html', '.js': 'text/javascript', '.css': 'text/css' };
 
-/** The policy as the program has it, so that what it forbids fails here, too. */
+/** Reads the Content Security Policy from the Rust source, so that it also applies here. */
 async function policy() {
   const source = await readFile(RUST, 'utf8');
   const [, text = ''] = /POLICY[^"]*"([^"]*)"/u.exec(source) ?? [];
@@ -21,7 +21,7 @@ async function policy() {
 }
 
 /**
- * @param {string} node its address
+ * @param {string} node the node's base URL
  * @param {number} [port]
  * @returns {Promise<import('node:http').Server>}
  */
@@ -57,5 +57,5 @@ export async function serve(node, port = 0) {
 if (process.argv[1] === fileURLToPath(import.meta.url)) {
   const [, , node = 'http://127.0.0.1:8101', port = '9700'] = process.argv;
   await serve(node, Number(port));
-  console.log(`http://127.0.0.1:${port}/console, with the data of ${node}`);
+  console.log(`http://127.0.0.1:${port}/console (proxying to ${node})`);
 }

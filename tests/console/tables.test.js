@@ -1,4 +1,4 @@
-/** Tables, items and their changes, as people go about them. */
+/** Tests the pages for tables, items, indexes and change feeds. */
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 import { barriers, launch, open, tabTo } from './browser.js';
@@ -41,21 +41,21 @@ after(async () => {
 
 const item = (table, key) => `v1/tables/${table}/items/${encodeURIComponent(key)}`;
 
-test('an item of a strict table is changed only if nobody was faster', async () => {
+test('editing a strict item fails after a concurrent write', async () => {
   await send(a, 'PUT', item('locks', 'door'), { by: 'Ada' });
   const { page, check } = await open(browser, b, '#/tables/locks/items/door');
-  await page.getByText('One value, the same for everybody').first().waitFor();
-  await page.getByRole('button', { name: 'Change…' }).click();
+  await page.getByText('Latest committed value').first().waitFor();
+  await page.getByRole('button', { name: 'Edit…' }).click();
   await page.getByLabel('Value').fill('{"by": "me"}');
   await send(a, 'PUT', item('locks', 'door'), { by: 'Bob' });
-  await page.getByRole('button', { name: 'Write', exact: true }).click();
-  await page.getByText('Somebody has changed the item.').waitFor();
+  await page.getByRole('button', { name: 'Save', exact: true }).click();
+  await page.getByText('Another client changed the item.').waitFor();
   const kept = await (await send(a, 'GET', item('locks', 'door'))).json();
   assert.deepEqual(kept, { by: 'Bob' });
   await check();
 });
 
-test('a table is opened, an item found and read, and the way back, without a mouse', async () => {
+test('tables and items can be navigated with the keyboard and the back button', async () => {
   await send(a, 'PUT', item('raw', 'alice'), { name: 'Alice' });
   const { page, check } = await open(browser, a);
   await tabTo(page, page.getByRole('link', { name: 'Tables' }));
@@ -74,17 +74,17 @@ test('a table is opened, an item found and read, and the way back, without a mou
   await tabTo(page, key);
   await page.keyboard.type('alice');
   await page.keyboard.press('Enter');
-  await page.getByText('One value, no conflict').first().waitFor();
+  await page.getByText('Single value, no conflict').first().waitFor();
   assert.match(await page.locator('pre').first().innerText(), /"name": "Alice"/u);
   assert.equal(await page.title(), 'alice · kinfold');
   await page.goBack();
-  await page.getByRole('table', { name: 'Items of raw' }).waitFor();
+  await page.getByRole('table', { name: 'Items in raw' }).waitFor();
   await page.goBack();
   await page.getByRole('table', { name: 'Tables' }).waitFor();
   await check();
 });
 
-test('markup and what cannot be seen stay text, in keys and values', async () => {
+test('HTML and invisible characters in keys and values are escaped', async () => {
   const keys = [
     MARKUP,
     '<script>alert(2)</script>',
@@ -102,7 +102,7 @@ test('markup and what cannot be seen stay text, in keys and values', async () =>
   }
   await send(a, 'PUT', item('raw', 'page'), MARKUP, { 'Content-Type': 'text/html' });
   const { page, check } = await open(browser, a, '#/tables/raw');
-  const table = page.getByRole('table', { name: 'Items of raw' });
+  const table = page.getByRole('table', { name: 'Items in raw' });
   await page
     .getByText(/^\d+ items\.$/u)
     .first()
@@ -117,7 +117,7 @@ test('markup and what cannot be seen stay text, in keys and values', async () =>
     await link.waitFor();
     const name = await link.textContent();
     await link.click();
-    await page.getByRole('heading', { name: 'What clients get' }).waitFor();
+    await page.getByRole('heading', { name: 'Read result' }).waitFor();
     assert.equal(await page.getByRole('heading', { level: 1 }).textContent(), name);
     assert.match(await page.locator('main').innerText(), /alert\(1\)|Alice/u);
     assert.equal(await page.locator('main img, main script, main b').count(), 0);
@@ -130,29 +130,29 @@ test('markup and what cannot be seen stay text, in keys and values', async () =>
   await check();
 });
 
-test('a conflict is seen with its writers, and settled', async () => {
+test('siblings are listed with their origin and can be resolved', async () => {
   await send(a, 'PUT', item('raw', 'note'), { text: 'left' });
   await send(b, 'PUT', item('raw', 'note'), { text: 'right' });
   const { page, check } = await open(browser, a, '#/tables/raw/items/note');
-  await page.getByText('A conflict that nobody folds').first().waitFor();
-  const versions = page.getByRole('listitem').filter({ hasText: 'Written through' });
+  await page.getByText('Conflict: the table has no reconciler').first().waitFor();
+  const versions = page.getByRole('listitem').filter({ hasText: 'Written via' });
   assert.equal(await versions.count(), 2);
   await versions
     .filter({ hasText: 'right' })
-    .getByRole('button', { name: 'Settle with this one…' })
+    .getByRole('button', { name: 'Resolve with this value…' })
     .click();
-  const dialog = page.getByRole('dialog', { name: 'Change this item' });
-  await dialog.getByText('Replaces the 2 versions').waitFor();
+  const dialog = page.getByRole('dialog', { name: 'Edit item' });
+  await dialog.getByText('Replaces the 2 siblings').waitFor();
   const value = dialog.getByLabel('Value');
   await value.fill('{"text": "both"');
-  await dialog.getByRole('button', { name: 'Write' }).click();
-  await dialog.getByText('This is no JSON').waitFor();
+  await dialog.getByRole('button', { name: 'Save' }).click();
+  await dialog.getByText('Invalid JSON').waitFor();
   await value.fill('{"text": "both", "n": 12345678901234567890}');
-  await dialog.getByRole('button', { name: 'Write' }).click();
-  await page.getByText('One value, no conflict').first().waitFor();
-  // Its digits are all there, on the page and after another change.
+  await dialog.getByRole('button', { name: 'Save' }).click();
+  await page.getByText('Single value, no conflict').first().waitFor();
+  // The long number keeps its precision on the page and in the edit dialog.
   await page.getByText('12345678901234567890').first().waitFor();
-  await page.getByRole('button', { name: 'Change…' }).click();
+  await page.getByRole('button', { name: 'Edit…' }).click();
   assert.match(await dialog.getByLabel('Value').inputValue(), /12345678901234567890/u);
   await page.keyboard.press('Escape');
   await dialog.waitFor({ state: 'detached' });
@@ -160,11 +160,11 @@ test('a conflict is seen with its writers, and settled', async () => {
 
   await page.getByRole('button', { name: 'Delete…' }).click();
   await page.getByRole('dialog').getByRole('button', { name: 'Delete' }).click();
-  await page.getByText('Deleted or ended').first().waitFor();
+  await page.getByText('Deleted or expired').first().waitFor();
   await check();
 });
 
-test('many items come in pages, and are found by how their keys begin', async () => {
+test('items are paginated and can be searched by key prefix', async () => {
   const requests = Array.from({ length: 120 }, (_, place) => ({
     put: {
       table: 'many',
@@ -174,7 +174,7 @@ test('many items come in pages, and are found by how their keys begin', async ()
   }));
   await send(a, 'POST', 'v1/batch', { requests });
   const { page, check } = await open(browser, a, '#/tables/many');
-  const rows = page.getByRole('table', { name: 'Items of many' }).locator('tbody').getByRole('row');
+  const rows = page.getByRole('table', { name: 'Items in many' }).locator('tbody').getByRole('row');
   const seen = new Set();
   for (const expected of [50, 50, 20]) {
     const names = await until(`${expected} new items`, async () => {
@@ -186,10 +186,10 @@ test('many items come in pages, and are found by how their keys begin', async ()
   }
   assert.equal(seen.size, 120);
   await page.goBack();
-  await until('the page before', async () => (await rows.count()) === 50);
+  await until('the previous page', async () => (await rows.count()) === 50);
   await page.getByLabel('Key', { exact: true }).fill('rare');
-  await page.getByRole('button', { name: 'Find keys that begin so' }).click();
-  await page.getByText('3 keys found among 120.').waitFor();
+  await page.getByRole('button', { name: 'Search by key prefix' }).click();
+  await page.getByText('3 keys found, 120 scanned.').waitFor();
   assert.equal(await page.getByRole('list', { name: 'Keys found' }).getByRole('link').count(), 3);
   await check();
 });
@@ -200,28 +200,28 @@ test('items with sort keys are listed by partition key and prefix', async () => 
   }
   const { page, check } = await open(browser, a, '#/tables/sorted');
   await page.getByLabel('Partition key').fill('al ice');
-  await page.getByLabel('Sort keys that begin with').fill('2026-');
-  await page.getByRole('button', { name: 'List its items' }).click();
-  await page.getByText('2 items of al ice.').first().waitFor();
+  await page.getByLabel('Sort key prefix').fill('2026-');
+  await page.getByRole('button', { name: 'Query' }).click();
+  await page.getByText('2 items with partition key al ice.').first().waitFor();
   await page.getByRole('link', { name: 'al ice / 2026-02' }).click();
-  await page.getByText('One value, no conflict').first().waitFor();
+  await page.getByText('Single value, no conflict').first().waitFor();
   await check();
 });
 
-test('a value that the module refuses is not written, and it is said why', async () => {
+test('a value rejected by the module shows the reason and can be corrected', async () => {
   const { page, check } = await open(browser, a, '#/tables/baskets');
-  await page.getByRole('button', { name: 'Write an item…' }).click();
+  await page.getByRole('button', { name: 'Create item…' }).click();
   const dialog = page.getByRole('dialog');
-  await dialog.getByRole('button', { name: 'Write' }).click();
-  await dialog.getByText('The item needs a key.').waitFor();
+  await dialog.getByRole('button', { name: 'Save' }).click();
+  await dialog.getByText('Enter an item key.').waitFor();
   await dialog.getByLabel('Key', { exact: true }).fill('bob');
   await dialog.getByLabel('Value').fill('"no basket"');
-  await dialog.getByRole('button', { name: 'Write' }).click();
+  await dialog.getByRole('button', { name: 'Save' }).click();
   await dialog.getByText("the table's reconciler refuses the value").waitFor();
   await dialog.getByLabel('Value').fill('{"fig": 2}');
-  await dialog.getByLabel('Ends after').fill('2h');
-  await dialog.getByRole('button', { name: 'Write' }).click();
-  await page.getByText('One value, no conflict').first().waitFor();
+  await dialog.getByLabel('TTL or expiry time').fill('2h');
+  await dialog.getByRole('button', { name: 'Save' }).click();
+  await page.getByText('Single value, no conflict').first().waitFor();
   await page
     .getByText(/ in [12] h/u)
     .first()
@@ -229,81 +229,81 @@ test('a value that the module refuses is not written, and it is said why', async
   await check();
 });
 
-test('a data type takes operations', async () => {
+test('operations can be applied to a data type', async () => {
   const { page, check } = await open(browser, a, '#/tables/counters/items/visits');
-  await page.getByText('There is no such item').first().waitFor();
-  const button = page.getByRole('button', { name: 'Send an operation…' });
+  await page.getByText('Item not found').first().waitFor();
+  const button = page.getByRole('button', { name: 'Apply operation…' });
   await button.click();
   const dialog = page.getByRole('dialog');
   await dialog.getByRole('textbox').fill('{"steal": 1}');
-  await dialog.getByRole('button', { name: 'Send' }).click();
+  await dialog.getByRole('button', { name: 'Apply' }).click();
   await dialog.getByText('the reconciler refuses the operation').waitFor();
   await dialog.getByRole('textbox').fill('{"add": 42}');
-  await dialog.getByRole('button', { name: 'Send' }).click();
-  await page.getByText('One state, no conflict').first().waitFor();
+  await dialog.getByRole('button', { name: 'Apply' }).click();
+  await page.getByText('Single state, no conflict').first().waitFor();
   assert.equal(await page.locator('pre').first().innerText(), '42');
   await check();
 });
 
-test('a long value is cut until somebody wants all of it', async () => {
+test('a long value is truncated until it is expanded', async () => {
   await send(a, 'PUT', item('raw', 'long'), { text: 'lorem ipsum '.repeat(80_000) });
   const { page, check } = await open(browser, a, '#/tables/raw/items/long');
   const value = page.locator('pre').first();
   await value.waitFor();
   assert.equal((await value.textContent()).length < 30_000, true);
   await page
-    .getByRole('button', { name: /Show all of it \(/u })
+    .getByRole('button', { name: /Show all \(/u })
     .first()
     .click();
   assert.equal((await value.textContent()).length > 900_000, true);
   await check();
 });
 
-test('changes come as they happen, and none while they are paused', async () => {
+test('the change feed updates live and catches up after a pause', async () => {
   const { page, check } = await open(browser, b, '#/tables/baskets/changes');
-  await page.getByText('Nothing has changed yet').waitFor();
-  const list = page.getByRole('list', { name: 'Changes, the newest first' });
+  await page.getByText('No changes yet').waitFor();
+  const list = page.getByRole('list', { name: 'Changes, newest first' });
   await send(a, 'PUT', item('baskets', 'carla'), { nut: 1 });
   await list.getByRole('link', { name: 'carla' }).waitFor();
   await page.getByRole('button', { name: 'Pause' }).click();
   await page.getByText('Paused').waitFor();
   await send(a, 'PUT', item('baskets', 'dora'), { nut: 1 });
-  await page.getByRole('button', { name: 'Go on' }).click();
+  await page.getByRole('button', { name: 'Resume' }).click();
   await list.getByRole('link', { name: 'dora' }).waitFor();
   await check();
 });
 
-test('a table that keeps no changes can be told to', async () => {
+test('the change feed can be enabled from the console', async () => {
   const { page, check } = await open(browser, a, '#/tables/sorted/changes');
-  await page.getByRole('button', { name: 'Keep changes for a day…' }).click();
-  await page.getByRole('dialog').getByRole('button', { name: 'Keep them' }).click();
-  await page.getByText('Nothing has changed yet').waitFor();
+  await page.getByRole('button', { name: 'Enable change feed…' }).click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Enable' }).click();
+  await page.getByText('No changes yet').waitFor();
   await page.getByRole('link', { name: 'Settings' }).click();
   await page.getByRole('row', { name: /^changes 1d/u }).waitFor();
   await check();
 });
 
-test('what is not there is said to be not there', async () => {
+test('unknown tables and routes show an error', async () => {
   const { page, check } = await open(browser, a, '#/tables/nowhere');
   await page.getByRole('alert').getByText('no table has this name').waitFor();
   await page.goto(`${a.page}/console#/cellar`);
-  await page.getByRole('heading', { name: 'Nothing is here' }).waitFor();
+  await page.getByRole('heading', { name: 'Page not found' }).waitFor();
   await check();
 });
 
-test('a transaction says what stood in its way, and happens once that is gone', async () => {
+test('a rejected transaction names the failed condition and can be retried', async () => {
   const { page } = await open(browser, a, '#/tables/locks');
-  await page.getByRole('button', { name: 'Send a transaction…' }).click();
-  await page.getByRole('button', { name: 'Send', exact: true }).click();
+  await page.getByRole('button', { name: 'Run transaction…' }).click();
+  await page.getByRole('button', { name: 'Run', exact: true }).click();
   await page.getByText('Nothing was changed. Request 2:').waitFor();
   assert.deepEqual(await barriers(page), []);
   await send(b, 'PUT', item('locks', 'other'), {});
-  await page.getByRole('button', { name: 'Send', exact: true }).click();
+  await page.getByRole('button', { name: 'Run', exact: true }).click();
   await page.getByRole('link', { name: 'one', exact: true }).waitFor();
   await page.close();
 });
 
-test('a table of the DynamoDB API shows its items and indexes, and is not written here', async () => {
+test('a DynamoDB table is read-only and its indexes can be queried', async () => {
   const ask = (operation, request) =>
     fetch(a.url, {
       method: 'POST',
@@ -325,23 +325,23 @@ test('a table of the DynamoDB API shows its items and indexes, and is not writte
   });
   const { page, check } = await open(browser, a, '#/tables/orders');
   await page.getByRole('link', { name: 'first' }).waitFor();
-  assert.equal(await page.getByRole('button', { name: 'Write an item…' }).count(), 0);
+  assert.equal(await page.getByRole('button', { name: 'Create item…' }).count(), 0);
   await page.getByRole('link', { name: 'Indexes' }).click();
   await page.getByLabel('Value').fill('1010');
-  await page.getByRole('button', { name: 'Look up' }).click();
+  await page.getByRole('button', { name: 'Query' }).click();
   await page.getByRole('link', { name: 'first' }).waitFor();
   assert.deepEqual(await barriers(page), []);
   await check();
 });
 
-test('every view can be used by everybody, on a desk and on a phone', async () => {
+test('every view is accessible and fits desktop and mobile screens', async () => {
   await send(a, 'PUT', item('raw', 'two'), { text: 'left' });
   await send(b, 'PUT', item('raw', 'two'), { text: 'right' });
   const views = {
-    '#/cluster?table=raw&key=two': 'Nodes of this item',
+    '#/cluster?table=raw&key=two': 'Preference list',
     '#/tables': 'Tables',
-    '#/tables/raw': 'Items of raw',
-    '#/tables/raw/items/two': 'Copies',
+    '#/tables/raw': 'Items in raw',
+    '#/tables/raw/items/two': 'Replicas',
     '#/tables/raw/settings': 'Settings',
     '#/playground': 'Modules',
     '#/playground/cart-union': 'Versions',

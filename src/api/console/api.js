@@ -1,66 +1,66 @@
 /**
- * Requests to the node that served this page, and to nobody else.
+ * HTTP client for the node that served the console. It never contacts another host.
  *
- * Promises: the key is sent in a header and is in no address; what fails says what failed and
- * what to do about it.
+ * Guarantees: the access key is sent in a header, never in a URL. A failed request throws a
+ * `Problem` with the cause and, where one is known, a remedy.
  */
 import { parse } from './json.js';
 
 /** @typedef {import('./types.js').Member} Member */
 
-/** Where the key is while the tab lives; gone with it. */
+/** The `sessionStorage` entry for the access key, which is cleared when the tab closes. */
 const KEY = 'kinfold-key';
-/** The same where a browser keeps nothing for this page. */
+/** Holds the access key if the browser blocks `sessionStorage`. */
 let keyInMemory = '';
 
-/** What to do, by the code of a problem. Others speak for themselves in their detail. */
+/** Remedies by error code. For other codes, the response's `detail` is sufficient. */
 const ADVICE = /** @type {{ [code: string]: string }} */ ({
-  unreachable: 'Try again in a moment, or open the console of another node.',
-  unauthenticated: 'Show a key that this cluster knows.',
-  expired: 'This key has ended. Ask whoever runs the cluster for another one.',
-  revoked: 'This key was revoked. Ask whoever runs the cluster for another one.',
-  cross_site: 'Open the console at the node’s own address, or name this one under origins.',
-  wrong_host: 'Open the console as localhost, or name this host under hosts in [access].',
-  invalid_cursor: 'Begin the list again.',
-  cursor_expired: 'Begin again from now: what lies between is not kept any more.',
-  precondition_failed: 'Somebody has changed the item. Read it again, and decide anew.',
-  quorum_unmet: 'Too few copies answered. See under Cluster which nodes are down.',
-  overloaded: 'The node has its hands full. Try again in a moment, or at another node.',
-  not_ready: 'Try again in a moment, or open the console of another node.',
-  throttled: 'Try again in a moment.',
-  storage_full: 'Make room on the nodes’ disks.',
-  storage_failed: 'See the log of this node: its disk failed, or a row is damaged.',
-  too_many_siblings: 'Open the item and settle its versions first.',
-  needs_confirm: 'Nothing was changed. See what would come of it before you do it all the same.',
-  quarantined: 'The table’s module keeps failing here. See under Playground, and roll it back.',
-  no_such_path: 'This node may run an older release.',
+  unreachable: 'Retry shortly, or open the console on another node.',
+  unauthenticated: 'Enter a valid access key.',
+  expired: 'This access key has expired. Ask your administrator for a new one.',
+  revoked: 'This access key was revoked. Ask your administrator for a new one.',
+  cross_site: 'Open the console at the node’s own address, or add this origin to origins in [access].',
+  wrong_host: 'Open the console on localhost, or add this host to hosts in [access].',
+  invalid_cursor: 'Start again from the first page.',
+  cursor_expired: 'The changes after this cursor are no longer retained. Restart the change feed.',
+  precondition_failed: 'Another client changed the item. Read it again, then retry.',
+  quorum_unmet: 'Too few replicas responded. Check the Cluster page for nodes that are down.',
+  overloaded: 'The node is overloaded. Retry shortly, or use another node.',
+  not_ready: 'Retry shortly, or open the console on another node.',
+  throttled: 'Retry shortly.',
+  storage_full: 'Free up disk space on the nodes.',
+  storage_failed: 'The disk failed or a row is corrupt. Check this node’s log.',
+  too_many_siblings: 'Open the item and resolve its siblings first.',
+  needs_confirm: 'Nothing was changed. Review the impact before you confirm.',
+  quarantined: 'The table’s module keeps failing on this node. Roll it back on the Modules page.',
+  no_such_path: 'This node may be running an older release.',
 });
 
-/** How a program does what a node has refused for the harm it does: here there is a button for it. */
+/** Matches the `?confirm=` instructions in an error. The console shows a button instead. */
 const FOR_PROGRAMS = /; nothing was changed\..*\?confirm=.*$/su;
 
-/** Why a request failed. */
+/** A failed request. */
 export class Problem extends Error {
   /**
-   * @param {number} status 0 if nobody answered
+   * @param {number} status the HTTP status, or 0 if there was no response
    * @param {{ code?: string, detail?: string, title?: string, stored?: string, missing?: string,
-   *   [member: string]: unknown }} document what the node said
+   *   [member: string]: unknown }} document the error response body
    */
   constructor(status, document) {
-    const words = document.detail ?? document.title ?? `The answer was ${status}.`;
+    const words = document.detail ?? document.title ?? `Received HTTP status ${status}.`;
     super(words.replace(FOR_PROGRAMS, '.'));
     this.status = status;
     this.code = document.code ?? '';
-    this.title = document.title ?? 'The request failed';
+    this.title = document.title ?? 'Request failed';
     this.document = document;
   }
 
-  /** What to do. */
+  /** Returns a suggested remedy, or an empty string if there is none. */
   get advice() {
     if (this.document.stored === 'maybe') {
-      return 'This may be stored all the same. Read the item before you write again.';
+      return 'The write may have succeeded. Read the item before you retry.';
     }
-    if (this.document.missing) return `It takes a key with the grant ${this.document.missing}.`;
+    if (this.document.missing) return `Your access key needs the permission ${this.document.missing}.`;
     return ADVICE[this.code] ?? '';
   }
 
@@ -82,25 +82,25 @@ export const access = {
       return keyInMemory;
     }
   },
-  /** @param {string} key none forgets it */
+  /** @param {string} key an empty string clears the key */
   set key(key) {
     keyInMemory = key;
     try {
       if (key) sessionStorage.setItem(KEY, key);
       else sessionStorage.removeItem(KEY);
     } catch {
-      // It is in memory, until the page is loaded anew.
+      // Storage is blocked, so the key lasts only until the page is reloaded.
     }
   },
 };
 
-/** Whom to ask when this node is gone: as the cluster was last seen. */
+/** The last known membership, used to link to other nodes if this one is unreachable. */
 export const nodes = {
-  /** Who serves this page. */
+  /** The name of the node that served the console. */
   own: '',
   /** @type {Member[]} */
   members: [],
-  /** The same view on the consoles of the others. */
+  /** Returns the URL of the current view on each of the other nodes. */
   others() {
     const others = this.members.filter((member) => member.node !== this.own);
     return others.map(({ node, address, up }) => ({
@@ -115,12 +115,12 @@ export const nodes = {
  * @typedef {{
  *   method?: string, headers?: { [name: string]: string }, body?: BodyInit | null,
  *   signal?: AbortSignal | null, fine?: number[],
- * }} Options `fine`: statuses beside 2xx that are no problem
+ * }} Options `allowedStatuses` lists non-2xx statuses that are not treated as errors
  */
 
 /**
- * Sends a request. Throws a `Problem` for what is not fine.
- * @param {string} path as seen from the node's root, without a slash at its beginning
+ * Sends a request. Throws a `Problem` unless the status is 2xx or explicitly allowed.
+ * @param {string} path relative to the node's root, without a leading slash
  * @param {Options} [options]
  */
 export async function send(path, { method = 'GET', headers = {}, body, signal, fine = [] } = {}) {
@@ -129,15 +129,15 @@ export async function send(path, { method = 'GET', headers = {}, body, signal, f
   /** @type {Response} */
   let response;
   try {
-    // Values are not for the browser's cache on disk.
+    // `no-store` keeps item values out of the browser's disk cache.
     const request = { method, headers: shown, body: body ?? null, signal: signal ?? null };
     response = await fetch(new URL(path, location.href), { ...request, cache: 'no-store' });
   } catch (error) {
     if (isCancelled(error)) throw error;
     throw new Problem(0, {
       code: 'unreachable',
-      title: 'This node does not answer',
-      detail: 'The request did not reach the node, or its answer did not come back.',
+      title: 'Node unreachable',
+      detail: 'The request did not reach the node, or the response was lost.',
       ...(method === 'GET' ? {} : { stored: 'maybe' }),
     });
   }
@@ -151,12 +151,12 @@ async function told(response) {
   try {
     return parse(text);
   } catch {
-    return { detail: `Something answered ${response.status} that is no kinfold node.` };
+    return { detail: `Received HTTP status ${response.status} from a server that is not a kinfold node.` };
   }
 }
 
 /**
- * The JSON that a request gives.
+ * Sends a request and parses the response as JSON.
  * @param {string} path
  * @param {Options} [options]
  * @returns {Promise<any>}
@@ -167,7 +167,7 @@ export async function ask(path, options) {
 }
 
 /**
- * Sends JSON, and returns the JSON that comes back.
+ * Sends a JSON body and parses the response as JSON.
  * @param {string} method
  * @param {string} path
  * @param {unknown} document
@@ -180,7 +180,7 @@ export function tell(method, path, document, signal) {
 }
 
 /**
- * The lines of an endless or long answer, each one JSON.
+ * Streams an NDJSON response, yielding each parsed line.
  * @param {string} path
  * @param {Options} options
  * @returns {AsyncGenerator<any>}
@@ -190,7 +190,7 @@ export async function* lines(path, options) {
   const response = await send(path, { ...options, headers });
   const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
   if (!reader) return;
-  /** @type {string[]} the beginning of a line, in the pieces that it came in */
+  /** @type {string[]} the chunks of the current, incomplete line */
   let begun = [];
   try {
     for (;;) {
@@ -207,17 +207,17 @@ export async function* lines(path, options) {
     if (isCancelled(error) || error instanceof Problem) throw error;
     throw new Problem(0, {
       code: 'unreachable',
-      title: 'The answer broke off',
-      detail: 'The node stopped in the middle of its answer.',
+      title: 'Response interrupted',
+      detail: 'The connection closed before the response was complete.',
     });
   } finally {
-    // Whoever stops reading lets the node stop, too.
+    // Cancel the stream so that the node stops sending if the caller stops iterating.
     reader.cancel().catch(() => {});
   }
 }
 
 /**
- * The path of a table, or of an item in it. Keys are segments already.
+ * Returns the API path of a table or item. The keys must already be percent-encoded.
  * @param {string} table
  * @param {string[]} [keys]
  */
@@ -227,8 +227,8 @@ export function pathOf(table, keys = []) {
 }
 
 /**
- * Whether browsers take a key for the way up in a path, so that its item can be had in a batch
- * only.
+ * Returns whether any key is `.` or `..`. Browsers normalize these path segments away, so the item
+ * is only reachable through a batch request.
  * @param {string[]} keys
  */
 export function isOutOfReach(keys) {

@@ -1,5 +1,5 @@
 /**
- * What changes in a table, as it happens.
+ * Live view of a table's change feed.
  */
 import { ask, isCancelled, pathOf, Problem, tell } from './api.js';
 import { announce, h, replace, state } from './dom.js';
@@ -12,36 +12,36 @@ import { address, confirm, failure, isFinal, untilSeen, wait } from './ui.js';
 /** @typedef {import('./types.js').Page} Page */
 /** @typedef {import('./ui.js').View} View */
 
-/** How many changes stay on the page: the newest ones, as nobody scrolls further. */
+/** The maximum number of changes on the page. Older ones are removed. */
 const MAX_KEPT = 200;
-/** How many changes are asked for at once: no more than are kept. */
+/** The number of changes per request. Any more would be removed immediately. */
 const MAX_ASKED = MAX_KEPT;
-/** How long a node waits for a change before it answers that there is none. */
+/** How long the node waits for a change before it returns an empty page. */
 const WAIT = '20s';
-/** Between two answers: a busy table is shown in steps that can be followed. */
+/** The delay between polls, which keeps a busy table's feed readable. */
 const STEP_MS = 250;
-/** Before a node is asked again that did not answer. */
+/** The delay before retrying a failed request. */
 const RETRY_MS = 2_000;
-/** How often those who do not see the page are told how many changes came. */
+/** The minimum interval between screen reader announcements of the change count. */
 const TELL_MS = 10_000;
 
 /**
- * A table that keeps none yet.
+ * Renders a prompt to enable the table's change feed.
  * @param {string} name
  */
 function offer(name) {
   const keep = () =>
     confirm({
-      title: `Keep the changes of ${name}?`,
+      title: `Enable the change feed for ${name}?`,
       words: [
         h(
           'p',
           {},
-          'Each node notes which items of this table changed, some 80 bytes for each, for a day.',
+          'Each node will record which items changed (about 80 bytes each) and retain the records for one day.',
         ),
       ],
-      verb: 'Keep them',
-      what: 'The table was not changed',
+      verb: 'Enable',
+      what: 'Failed to update the table',
       act: async (signal) => {
         await tell('PATCH', pathOf(name), { changes: '1d' }, signal);
         window.dispatchEvent(new Event('hashchange'));
@@ -53,9 +53,9 @@ function offer(name) {
     h(
       'p',
       {},
-      'This table does not keep which of its items change, so there is nothing to follow.',
+      'The change feed is not enabled for this table.',
     ),
-    h('button', { onclick: keep }, 'Keep changes for a day…'),
+    h('button', { onclick: keep }, 'Enable change feed…'),
   );
 }
 
@@ -64,15 +64,15 @@ export function showChanges(view) {
   const { main, path, query, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
   const source = `${pathOf(name)}/changes`;
-  const status = h('div', { class: 'lead' }, 'Asking the node…');
-  const list = h('ol', { class: 'plain changes', 'aria-label': 'Changes, the newest first' });
+  const status = h('div', { class: 'lead' }, 'Loading…');
+  const list = h('ol', { class: 'plain changes', 'aria-label': 'Changes, newest first' });
   const pause = h('button', { 'aria-pressed': 'false' }, 'Pause');
   const place = h('div');
   const here = ['tables', path[1] ?? '', 'changes'];
   const oldest = query.get('from') === 'start';
   const other = oldest
-    ? h('a', { href: address(here) }, 'Only new ones')
-    : h('a', { href: address(here, { from: 'start' }) }, 'From the oldest that is kept');
+    ? h('a', { href: address(here) }, 'Show new changes only')
+    : h('a', { href: address(here, { from: 'start' }) }, 'Show all retained changes');
   replace(
     main,
     tableHeading(name, 'Changes'),
@@ -91,11 +91,11 @@ export function showChanges(view) {
   };
   pause.addEventListener('click', () => {
     isPaused = !isPaused;
-    pause.textContent = isPaused ? 'Go on' : 'Pause';
+    pause.textContent = isPaused ? 'Resume' : 'Pause';
     pause.setAttribute('aria-pressed', String(isPaused));
     interrupt();
   });
-  // Nobody asks for a page that is not seen. The cursor stays, so that nothing is missed.
+  // Stop polling while the tab is hidden. Polling resumes at the cursor, so no change is missed.
   const onHidden = () => document.hidden && request.abort();
   document.addEventListener('visibilitychange', onHidden);
   signal.addEventListener('abort', () => {
@@ -117,10 +117,10 @@ export function showChanges(view) {
       valueOf(item),
     );
   const tellCount = () => {
-    const words = count === 0 ? 'Nothing has changed yet.' : `${counted(count, 'change')} so far.`;
+    const words = count === 0 ? 'No changes yet.' : `${counted(count, 'change')} so far.`;
     replace(
       status,
-      state(isPaused ? 'idle' : 'good', isPaused ? 'Paused.' : 'Following.'),
+      state(isPaused ? 'idle' : 'good', isPaused ? 'Paused.' : 'Live.'),
       ` ${words}`,
     );
     if (count > 0 && performance.now() - toldAt > TELL_MS) {
@@ -154,16 +154,16 @@ export function showChanges(view) {
       } catch (error) {
         if (isCancelled(error)) continue;
         const isOver = isFinal(error);
-        replace(status, state(isOver ? 'idle' : 'bad', isOver ? 'Not following' : 'Interrupted'));
+        replace(status, state(isOver ? 'idle' : 'bad', isOver ? 'Stopped' : 'Interrupted'));
         if (error instanceof Problem && error.code === 'no_changes_kept') {
           pause.remove();
           replace(place, offer(name));
           return;
         }
-        // It is told once, however often it is tried.
+        // Show the error once rather than on every retry.
         const again = () => void window.dispatchEvent(new Event('hashchange'));
         if (place.childElementCount === 0) {
-          replace(place, failure(error, 'The changes were not read', isOver ? again : undefined));
+          replace(place, failure(error, 'Failed to load changes', isOver ? again : undefined));
         }
         if (isOver) return;
         await wait(RETRY_MS, signal);

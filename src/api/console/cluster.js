@@ -1,5 +1,5 @@
 /**
- * The cluster as this node sees it: who is up, what moves, and what lies where.
+ * The Cluster page: node status, rebalancing progress and data placement.
  */
 import { ask, isCancelled, isOutOfReach, nodes } from './api.js';
 import { announce, field, h, refresh, replace, state, table } from './dom.js';
@@ -15,9 +15,9 @@ import { address, attempt, failure, heading, isFinal, itemAddress, repeat, secti
 /** @typedef {import('./types.js').Table} Table */
 /** @typedef {import('./ui.js').View} View */
 
-/** How often the cluster is asked: nodes tell each other how they are about once a second. */
+/** The polling interval. Nodes exchange their status about once a second. */
 const POLL_MS = 2_000;
-/** A clock that is further from the others shows in the times of writes, in microseconds. */
+/** Clock offsets above this are flagged, because they visibly skew write timestamps. */
 const WORRYING_CLOCK_US = 500_000;
 
 /** @param {Member} member */
@@ -30,14 +30,14 @@ function stateOf({ up, status }) {
 /** @param {Member} member */
 function clockOf({ clock_offset_us: offset }) {
   if (offset === null || offset === undefined) return '–';
-  // Finer than this it never stands still.
-  if (Math.abs(offset) < 10_000) return 'in step';
+  // Offsets below 10 ms are measurement noise.
+  if (Math.abs(offset) < 10_000) return 'in sync';
   const text = `${offset > 0 ? '+' : ''}${duration(offset)}`;
   return Math.abs(offset) > WORRYING_CLOCK_US ? state('warn', text) : text;
 }
 
 /**
- * How the cluster is, in a sentence or three.
+ * Summarizes the cluster's health as a severity and a few sentences.
  * @param {Cluster} cluster
  */
 function summary(cluster) {
@@ -47,7 +47,7 @@ function summary(cluster) {
   const isMoving = cluster.layout_read < cluster.layout_version || cluster.transfers.length > 0;
   const names = down.map(({ node }) => node).join(', ');
   const words = [];
-  if (members.length === 1) words.push('The one node is up.');
+  if (members.length === 1) words.push('The only node is up.');
   else if (down.length === 0) words.push(`All ${number(members.length)} nodes are up.`);
   else
     words.push(
@@ -55,16 +55,16 @@ function summary(cluster) {
     );
   if (hints > 0) {
     words.push(
-      `${counted(hints, 'write')} ${hints === 1 ? 'waits' : 'wait'} for nodes that were away.`,
+      `${counted(hints, 'write')} ${hints === 1 ? 'is' : 'are'} waiting for hinted handoff.`,
     );
   }
   if (cluster.under_replicated > 0) {
     words.push(
-      `${counted(cluster.under_replicated, 'partition')} of this node ${cluster.under_replicated === 1 ? 'has' : 'have'} too few copies.`,
+      `${counted(cluster.under_replicated, 'partition')} on this node ${cluster.under_replicated === 1 ? 'is' : 'are'} under-replicated.`,
     );
   }
-  words.push(isMoving ? 'Data is moving.' : 'No data is moving.');
-  // Each is a clause of its own, as the command line shows it.
+  words.push(isMoving ? 'Rebalancing is in progress.' : 'No rebalancing in progress.');
+  // The API returns lower-case clauses, as the CLI prints them. Turn each into a sentence.
   const strict = cluster.strict?.says ?? [];
   words.push(...strict.map((said) => `${said.charAt(0).toUpperCase()}${said.slice(1)}.`));
   const isPoor = isMoving || hints > 0 || strict.length > 0;
@@ -78,17 +78,17 @@ function membersTable(cluster) {
   const hasWeights = new Set(cluster.members.map(({ weight }) => weight)).size > 1;
   const columns = [
     { title: 'Node' },
-    { title: 'State' },
+    { title: 'Status' },
     { title: 'Address' },
     ...(hasZones ? [{ title: 'Zone' }] : []),
     ...(hasWeights ? [{ title: 'Weight', number: true }] : []),
     { title: 'Partitions', number: true },
-    { title: 'Hints held', number: true },
-    { title: 'Clock', number: true },
+    { title: 'Pending hints', number: true },
+    { title: 'Clock offset', number: true },
     { title: 'Release', number: true },
-    { title: 'Without a key' },
+    { title: 'Authentication' },
   ];
-  const open = { off: 'all is allowed', warn: 'allowed, counted', enforce: 'refused' };
+  const open = { off: 'off', warn: 'warn only', enforce: 'required' };
   const rows = cluster.members.map((member) => [
     member.node,
     stateOf(member),
@@ -97,7 +97,7 @@ function membersTable(cluster) {
           'span',
           {},
           member.address,
-          member.node === cluster.node && h('span', { class: 'muted' }, ' this page'),
+          member.node === cluster.node && h('span', { class: 'muted' }, ' (this node)'),
         )
       : h(
           'a',
@@ -132,19 +132,19 @@ function movement(cluster) {
     ),
   );
   return section(
-    'What moves',
+    'Rebalancing',
     bars.length > 0 && h('ul', { class: 'plain' }, ...bars),
     cluster.strays > 0 &&
       h(
         'p',
         {},
-        `${counted(cluster.strays, 'item')} of this node ${cluster.strays === 1 ? 'is' : 'are'} on the way to ${cluster.strays === 1 ? 'its' : 'their'} owners.`,
+        `Moving ${counted(cluster.strays, 'misplaced item')} from this node to ${cluster.strays === 1 ? 'its' : 'their'} primaries.`,
       ),
   );
 }
 
 /**
- * The ring, who owns how much of it, and a search for an item.
+ * Shows the hash ring, each node's partition counts and a form to locate an item.
  * @param {View} view
  * @param {Element} place
  */
@@ -182,10 +182,10 @@ async function showRing(view, place) {
     ]);
     const columns = [
       { title: 'Node' },
-      { title: 'Asked first', number: true },
-      { title: 'Owned', number: true },
+      { title: 'As first primary', number: true },
+      { title: 'Total partitions', number: true },
     ];
-    replace(owners, table('Partitions of each node', columns, rows));
+    replace(owners, table('Partitions per node', columns, rows));
   };
 
   const names = tables.map(({ name }) => h('option', { value: name }, name));
@@ -193,7 +193,7 @@ async function showRing(view, place) {
   const keyInput = h('input', { id: 'ring-key', autocomplete: 'off', spellcheck: 'false' });
   const locate = async (/** @type {string} */ name, /** @type {string} */ wanted) => {
     if (isOutOfReach([wanted])) {
-      replace(found, h('p', {}, 'Browsers cannot ask for this key. “kinfold ring” can.'));
+      replace(found, h('p', {}, 'Browsers cannot use this key in a URL. Use “kinfold ring” instead.'));
       return;
     }
     /** @type {Place} */
@@ -202,7 +202,7 @@ async function showRing(view, place) {
     draw();
     const rows = at.preference_list.map(({ node, up, primary }, rank) => [
       h('span', {}, swatch(ring, node), node),
-      primary ? `owner ${rank + 1}` : 'stand-in',
+      primary ? `primary ${rank + 1}` : 'fallback',
       up ? state('good', 'up') : state('bad', 'down'),
     ]);
     replace(
@@ -211,23 +211,23 @@ async function showRing(view, place) {
         'p',
         {},
         h('a', { href: itemAddress(name, [wanted]) }, key(wanted)),
-        ` lies in partition ${number(at.partition)}, and is asked for in this order:`,
+        ` is in partition ${number(at.partition)}, with this preference list:`,
       ),
-      table('Nodes of this item', [{ title: 'Node' }, { title: 'Part' }, { title: 'State' }], rows),
+      table('Preference list', [{ title: 'Node' }, { title: 'Role' }, { title: 'Status' }], rows),
     );
   };
   const submit = (/** @type {Event} */ event) => {
     event.preventDefault();
     const wanted = segment(keyInput.value);
     history.pushState(null, '', address(['cluster'], { table: tableInput.value, key: wanted }));
-    void attempt(found, 'The item was not located', () => locate(tableInput.value, wanted));
+    void attempt(found, 'Failed to locate the item', () => locate(tableInput.value, wanted));
   };
   draw();
-  // The ring is drawn anew when data has moved: what somebody is typing stays.
+  // The ring is redrawn after rebalancing. Preserve the user's form input.
   const [oldTable, oldKey] = place.querySelectorAll('select, input');
   const typed = oldTable instanceof HTMLSelectElement &&
     oldKey instanceof HTMLInputElement && { table: oldTable.value, key: oldKey.value };
-  const title = h('h3', {}, 'Where is an item?');
+  const title = h('h3', {}, 'Locate an item');
   const form = h(
     'form',
     { class: 'line', onsubmit: submit },
@@ -246,23 +246,23 @@ async function showRing(view, place) {
   if (name && wanted) {
     tableInput.value = name;
     keyInput.value = key(wanted).textContent ?? '';
-    await attempt(found, 'The item was not located', () => locate(name, wanted));
+    await attempt(found, 'Failed to locate the item', () => locate(name, wanted));
   }
 }
 
 /** @param {View} view */
 export function showCluster(view) {
   const { main, signal } = view;
-  const status = h('div', { class: 'lead' }, 'Asking the node…');
+  const status = h('div', { class: 'lead' }, 'Loading…');
   const members = h('div');
   const work = h('div');
   const ring = h('div');
   const ringSection = section(
-    'The ring',
+    'Hash ring',
     h(
       'p',
       { class: 'muted' },
-      'A key’s hash chooses its partition. The outer track is the node that is asked first, the inner ones have the copies. Choose a node to see its share.',
+      'The hash of a key determines its partition. The outer track shows each partition’s first primary, and the inner tracks show its other replicas. Select a node to highlight its partitions.',
     ),
     ring,
   );
@@ -276,9 +276,9 @@ export function showCluster(view) {
     try {
       cluster = await ask('v1/cluster', { signal });
     } catch (error) {
-      // It is told once, and what was seen before may not hold any more.
+      // Show the error once, and mark the data already on the page as stale.
       if (!isCancelled(error) && !main.classList.contains('stale')) {
-        replace(status, failure(error, 'The cluster’s state is not known'));
+        replace(status, failure(error, 'Failed to load the cluster status'));
         main.classList.add('stale');
       }
       return !isFinal(error);
@@ -293,9 +293,9 @@ export function showCluster(view) {
     refresh(members, membersTable(cluster), movement(cluster));
     if (cluster.layout_read !== layout) {
       layout = cluster.layout_read;
-      await attempt(ring, 'The ring was not read', () => showRing(view, ring));
+      await attempt(ring, 'Failed to load the hash ring', () => showRing(view, ring));
     }
-    await attempt(work, 'The metrics were not read', async () => {
+    await attempt(work, 'Failed to load metrics', async () => {
       refresh(work, await health(cluster.node, signal));
     });
     return true;

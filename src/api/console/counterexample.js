@@ -1,5 +1,5 @@
 /**
- * A counterexample to a law, drawn as the two trees of folds that ought to agree.
+ * Renders a counterexample to a merge law as two expression trees whose results should be equal.
  */
 import { facts, h } from './dom.js';
 import { compact } from './json.js';
@@ -9,7 +9,7 @@ import { plain } from './text.js';
 /** @typedef {import('./types.js').Sample} Sample */
 
 /**
- * One of the two sides: `values` has what is known of the parts of its expression.
+ * One side of the equation. `values` maps subexpressions to their values, where known.
  * @typedef {{ words: string, expression: string, gave: string, values: Map<string, string> }} Tree
  *
  * @typedef {{
@@ -18,7 +18,7 @@ import { plain } from './text.js';
  * }} Case
  */
 
-/** How much of a value a tree shows, in characters: the text below has all of it. */
+/** Longer values are truncated in the tree. The text form shows them in full. */
 const MAX_VALUE_CHARS = 60;
 
 /** @param {Sample | string} value */
@@ -31,8 +31,8 @@ function sampleText(value) {
 }
 
 /**
- * What `law_violated` says.
- * @param {Counterexample} said
+ * Converts the counterexample in a `law_violated` error response.
+ * @param {Counterexample} counterexample
  * @returns {Case}
  */
 export function fromProblem({ law, statement, history, siblings, left, right, hint, replay }) {
@@ -55,7 +55,7 @@ export function fromProblem({ law, statement, history, siblings, left, right, hi
 }
 
 /**
- * Where the bracket that opens here is closed.
+ * Returns the index of the bracket that matches the one at `open`, or -1 if there is none.
  * @param {string} text
  * @param {number} open
  */
@@ -78,8 +78,8 @@ function closing(text, open) {
 }
 
 /**
- * The same from the text that a dry run has of it. Returns null for a text of another form: it is
- * shown as it is, then.
+ * Parses the counterexample text in a dry run report. Returns null if the format is not recognized,
+ * in which case the caller shows the text verbatim.
  * @param {string} text
  * @returns {Case | null}
  */
@@ -122,7 +122,7 @@ export function fromText(text) {
 }
 
 /**
- * The parts between the commas of an expression's brackets.
+ * Returns the top-level arguments of a call, or an empty array if the expression is not a call.
  * @param {string} expression
  */
 function parts(expression) {
@@ -144,7 +144,7 @@ function parts(expression) {
 }
 
 /**
- * A value, with the part that the other one does not have.
+ * Renders `value`, highlighting the part that differs from `other`.
  * @param {string} value
  * @param {string} other
  */
@@ -172,10 +172,10 @@ function short(value) {
 }
 
 /**
- * A part of a tree and all below it.
+ * Renders an expression and, recursively, its arguments.
  * @param {string} expression
  * @param {Map<string, string>} values
- * @param {Node | null} result what it gave, if that is known already
+ * @param {Node | null} result the expression's rendered result, if already known
  * @returns {HTMLElement}
  */
 function branch(expression, values, result) {
@@ -206,7 +206,7 @@ function figure(tree, other) {
   );
 }
 
-/** @param {Case} found */
+/** @param {Case} violation */
 export function drawCase({ law, statement, history, siblings, left, right, hint, replay }) {
   const writes = siblings.map(({ name, written }) => `${name} ${written}`).join('; ');
   return h(
@@ -216,7 +216,7 @@ export function drawCase({ law, statement, history, siblings, left, right, hint,
       'p',
       {},
       h('strong', {}, `Not ${law}: `),
-      `${statement}. Here both sides ought to give ${law === 'closed' ? 'a value' : 'the same'}.`,
+      `${statement}. Both sides should return ${law === 'closed' ? 'a value' : 'the same result'}.`,
     ),
     history.length > 0 &&
       h('ol', { class: 'history' }, ...history.map((step) => h('li', {}, plain(step)))),
@@ -232,9 +232,9 @@ export function drawCase({ law, statement, history, siblings, left, right, hint,
       ),
     ),
     facts([
-      ['Looks like', hint],
-      ['Versions', writes],
-      ['See it again', replay && h('code', {}, replay)],
+      ['Likely cause', hint],
+      ['Siblings', writes],
+      ['Reproduce with', replay && h('code', {}, replay)],
     ]),
   );
 }

@@ -1,5 +1,5 @@
 /**
- * Making elements. Text goes in as text, whatever it contains: nothing here parses markup.
+ * DOM helpers. Strings are always inserted as text and never parsed as HTML.
  */
 
 /** @typedef {Node | string | number | null | undefined | false} Child */
@@ -9,7 +9,7 @@ const SVG = 'http://www.w3.org/2000/svg';
 
 /**
  * @param {Element} element
- * @param {Properties} properties attributes, and listeners as `onclick`
+ * @param {Properties} properties attributes, and event listeners such as `onclick`
  * @param {Child[]} children
  */
 function fill(element, properties, children) {
@@ -30,7 +30,7 @@ function fill(element, properties, children) {
 const asNode = (child) => (child instanceof Node ? child : String(child));
 
 /**
- * An element of HTML.
+ * Creates an HTML element.
  * @template {keyof HTMLElementTagNameMap} Tag
  * @param {Tag} tag
  * @param {Properties} [properties]
@@ -44,7 +44,7 @@ export function h(tag, properties = {}, ...children) {
 }
 
 /**
- * An element of SVG.
+ * Creates an SVG element.
  * @template {keyof SVGElementTagNameMap} Tag
  * @param {Tag} tag
  * @param {Properties} [properties]
@@ -58,8 +58,8 @@ export function svg(tag, properties = {}, ...children) {
 }
 
 /**
- * Puts these in the place of what an element holds. Whoever had the focus on something in it
- * keeps it, if the same `id` is there again.
+ * Replaces an element's children. If a descendant had the focus, focuses the new element with the
+ * same `id`.
  * @param {Element} element
  * @param {Child[]} children
  */
@@ -75,8 +75,8 @@ export function replace(element, ...children) {
 }
 
 /**
- * The same for what is asked for again and again. What looks the same is left alone, so that
- * nobody who reads it loses their place.
+ * Replaces an element's children only if they differ, so that polling does not reset the user's
+ * reading position.
  * @param {Element} element
  * @param {Child[]} children
  */
@@ -90,16 +90,16 @@ export function refresh(element, ...children) {
 }
 
 /**
- * @typedef {{ title: string, number?: boolean, wide?: boolean }} Column `wide`: its cells take the
- *   whole line on a narrow screen
+ * @typedef {{ title: string, number?: boolean, wide?: boolean }} Column a `wide` column spans the
+ *   full row on narrow screens
  */
 
 /**
- * A table that becomes a list of cards on a narrow screen. Its roles are said in full, since
- * browsers forget them when the layout is no table any more.
- * @param {string} label what the table is about, for those who do not see it
+ * Creates a table that collapses into cards on narrow screens. The ARIA roles are explicit because
+ * browsers drop the implicit ones when CSS changes the table layout.
+ * @param {string} label the table's accessible name
  * @param {Column[]} columns
- * @param {Child[][]} rows the first cell names its row
+ * @param {Child[][]} rows the first cell of each row is its header
  * @param {Properties} [properties]
  */
 export function table(label, columns, rows, properties = {}) {
@@ -126,8 +126,8 @@ export function table(label, columns, rows, properties = {}) {
 }
 
 /**
- * Terms and what they are.
- * @param {[string, Child][]} pairs those without a value are left out
+ * Creates a definition list.
+ * @param {[string, Child][]} pairs pairs with an empty value are omitted
  */
 export function facts(pairs) {
   const said = pairs.filter(([, value]) => value !== null && value !== undefined && value !== '');
@@ -139,7 +139,7 @@ export function facts(pairs) {
 }
 
 /**
- * A field with its label and, if it needs one, a hint.
+ * Creates a labelled form field with optional help text.
  * @param {string} label
  * @param {HTMLElement} input must have an `id`
  * @param {Child} [hint]
@@ -157,7 +157,7 @@ export function field(label, input, hint) {
 }
 
 /**
- * A state in a word, with a sign of its own: never by its colour alone.
+ * Creates a status badge. Each severity has its own icon, so colour is never the only cue.
  * @param {'good' | 'warn' | 'bad' | 'idle'} mood
  * @param {string} word
  */
@@ -172,7 +172,7 @@ export function state(mood, word) {
 }
 
 /**
- * Tells those who do not see the page what changed.
+ * Announces a message to screen readers.
  * @param {string} text
  */
 export function announce(text) {

@@ -1,5 +1,5 @@
 /**
- * A dry run: what clients get now, and what they would get with another module.
+ * Dry runs, which compare a table's current read results with those of a candidate module.
  */
 import { lines, pathOf, Problem } from './api.js';
 import { drawCase, fromText } from './counterexample.js';
@@ -14,15 +14,15 @@ import { valueInJson } from './value.js';
 /** @typedef {import('./types.js').Laws} Laws */
 
 /**
- * Runs it, and tells how far it is.
- * @param {string} name of the table
+ * Performs a dry run, shows its progress and returns the report.
+ * @param {string} name the table name
  * @param {Blob | { reconciler: string }} candidate
  * @param {{ limit: number, signal: AbortSignal, place: Element }} options
  * @returns {Promise<DryRun>}
  */
 export async function run(name, candidate, { limit, signal, place }) {
   const isFile = candidate instanceof Blob;
-  const words = h('p', {}, 'Sending the module…');
+  const words = h('p', {}, 'Uploading the module…');
   const bar = h('progress', { 'aria-label': 'Dry run' });
   replace(place, words, bar);
   const path = `${pathOf(name)}/dry-run${isFile ? `?limit=${limit}` : ''}`;
@@ -38,20 +38,20 @@ export async function run(name, candidate, { limit, signal, place }) {
     if (line.event === 'error') throw new Problem(line.problem.status, line.problem);
     if (stage !== line.stage) {
       stage = line.stage;
-      announce(stage === 'laws' ? 'Checking the laws' : 'Folding what is stored');
+      announce(stage === 'laws' ? 'Checking the merge laws' : 'Merging stored items');
     }
     bar.max = line.partitions;
     bar.value = line.partitions_done;
     words.textContent =
       stage === 'laws'
-        ? 'Looking for a case that breaks a law…'
-        : `Folding: ${counted(line.items, 'item')} read, ${number(line.tried)} tried…`;
+        ? 'Checking the merge laws…'
+        : `Merging: ${counted(line.items, 'item')} read, ${number(line.tried)} tested…`;
   }
   throw new Problem(0, { code: 'unreachable', detail: 'The dry run ended without a report.' });
 }
 
 /**
- * What the law check said.
+ * Renders the result of the law check as a status badge.
  * @param {Laws} laws
  */
 export function lawsOf(laws) {
@@ -62,7 +62,7 @@ export function lawsOf(laws) {
   });
   const texts = /** @type {{ [verdict: string]: string }} */ ({
     'built in': 'built in',
-    unlawful: `breaks a law: it is not ${laws.law}`,
+    unlawful: `failed: not ${laws.law}`,
   });
   return state(moods[laws.verdict] ?? 'warn', texts[laws.verdict] ?? laws.text);
 }
@@ -72,21 +72,21 @@ function lawSection(laws) {
   const text = laws.counterexample;
   const found = text ? fromText(text) : null;
   return section(
-    'Is it lawful?',
+    'Law check',
     h('div', { class: 'lead' }, lawsOf(laws)),
     found && drawCase(found),
     text &&
       h(
         'details',
         { open: !found },
-        h('summary', {}, 'The same as text'),
+        h('summary', {}, 'Show as text'),
         h('pre', { class: 'value', tabindex: '0' }, plain(text, { lines: true })),
       ),
   );
 }
 
 /**
- * A value of which those lines are marked that the other one does not have.
+ * Renders a read result, highlighting the lines that do not occur in `other`.
  * @param {Got} got
  * @param {Got} other
  */
@@ -111,16 +111,16 @@ function marked(got, other) {
  */
 function gets(got, other) {
   const words = /** @type {{ [outcome: string]: string }} */ ({
-    deleted: 'nothing: the item is deleted',
-    siblings: 'all versions, unfolded',
-    unresolved: 'all versions: the module leaves it to the client',
-    failed: 'all versions: the module failed',
+    deleted: 'No value (deleted)',
+    siblings: 'All siblings (not merged)',
+    unresolved: 'All siblings (the module left the conflict unresolved)',
+    failed: 'All siblings (the module failed)',
   });
   return h(
     'div',
     {},
     got.outcome === 'value' ? marked(got, other) : h('p', {}, words[got.outcome] ?? got.outcome),
-    got.cut && h('p', { class: 'muted' }, `The beginning of ${bytes(got.size_bytes ?? 0)}.`),
+    got.cut && h('p', { class: 'muted' }, `Truncated. The full value is ${bytes(got.size_bytes ?? 0)}.`),
     got.reason && h('p', { class: 'muted' }, plain(got.reason)),
   );
 }
@@ -137,7 +137,7 @@ function exampleOf(example) {
       h(
         'p',
         { class: 'muted' },
-        one.node && `through ${one.node} `,
+        one.node && `via ${one.node} `,
         time(one.written_at, { precise: true }),
       ),
       one.deleted ? h('p', {}, 'deleted') : valueInJson(one),
@@ -158,13 +158,13 @@ function exampleOf(example) {
     h(
       'div',
       { class: 'compare' },
-      h('div', {}, h('h5', {}, 'Clients get now'), gets(present, candidate)),
-      h('div', {}, h('h5', {}, 'They would get'), gets(candidate, present)),
+      h('div', {}, h('h5', {}, 'Current result'), gets(present, candidate)),
+      h('div', {}, h('h5', {}, 'New result'), gets(candidate, present)),
     ),
     h(
       'details',
       {},
-      h('summary', {}, `From ${counted(count, 'version')}`),
+      h('summary', {}, `Input: ${counted(count, 'sibling')}`),
       h('ol', { class: 'plain' }, ...versions),
     ),
   );
@@ -177,7 +177,7 @@ function exampleOf(example) {
  */
 function examplesOf(title, count, examples = []) {
   if (examples.length === 0) return null;
-  const shown = examples.length < count ? `, ${examples.length} of them shown` : '';
+  const shown = examples.length < count ? ` (${examples.length} shown)` : '';
   return h(
     'div',
     {},
@@ -191,31 +191,31 @@ function verdict(report) {
   const { sibling_sets: sets, states, different, failed, unresolved, unreadable } = report;
   const tried = sets + states;
   if (tried === 0)
-    return state('idle', 'No item has several versions now, so there was nothing to fold.');
+    return state('idle', 'No item has siblings, so there was nothing to merge.');
   if (different + failed + unresolved + unreadable === 0) {
-    return state('good', `All ${counted(tried, 'item')} that were tried stay as they are.`);
+    return state('good', `${counted(tried, 'item')} tested: no differences.`);
   }
   const parts = [
     different > 0 && `${number(different)} would change`,
     failed > 0 && `${number(failed)} would fail`,
-    unresolved > 0 && `${number(unresolved)} would be left to clients`,
+    unresolved > 0 && `${number(unresolved)} would be unresolved`,
     unreadable > 0 && `${number(unreadable)} could not be read`,
   ];
   const bad = failed + unreadable > 0;
   return state(
     bad ? 'bad' : 'warn',
-    `Of ${counted(tried, 'item')} tried, ${parts.filter(Boolean).join(', ')}.`,
+    `${counted(tried, 'item')} tested: ${parts.filter(Boolean).join(', ')}.`,
   );
 }
 
 /** @param {DryRun} report */
-function costs({ costs }) {
+function renderCosts({ costs }) {
   if (!costs) return null;
   /** @type {import('./dom.js').Child[][]} */
   const rows = [];
   for (const [title, cost] of /** @type {const} */ ([
-    ['Now', costs.present],
-    ['Would be', costs.candidate],
+    ['Current', costs.present],
+    ['Candidate', costs.candidate],
   ])) {
     if (!cost || cost.calls === 0) continue;
     rows.push([
@@ -226,16 +226,16 @@ function costs({ costs }) {
       duration(cost.time_us.max),
     ]);
   }
-  const titles = ['Fuel, median', 'most', 'Time, median', 'most'];
+  const titles = ['Median fuel', 'Max fuel', 'Median time', 'Max time'];
   const columns = [{ title: 'Module' }, ...titles.map((title) => ({ title, number: true }))];
   return (
     rows.length > 0 &&
-    h('div', {}, h('h3', {}, 'What a fold costs'), table('What a fold costs', columns, rows))
+    h('div', {}, h('h3', {}, 'Cost per merge'), table('Cost per merge', columns, rows))
   );
 }
 
 /**
- * What a change would do to items that clients read now, as the node found out before it.
+ * Renders the dry run reports in a `needs_confirm` error, which show the affected items.
  * @param {Problem} problem
  */
 export function harmOf(problem) {
@@ -243,17 +243,17 @@ export function harmOf(problem) {
   return trials.map((report) =>
     h(
       'section',
-      { 'aria-label': `What would change in ${report.table}` },
-      examplesOf('Could not be read', report.unreadable, report.unreadable_examples),
+      { 'aria-label': `Impact on ${report.table}` },
+      examplesOf('Unreadable', report.unreadable, report.unreadable_examples),
       examplesOf('Would fail', report.failed, report.failed_examples),
-      examplesOf('Would be left to clients', report.unresolved, report.unresolved_examples),
+      examplesOf('Would be unresolved', report.unresolved, report.unresolved_examples),
       examplesOf('Would change', report.different, report.differences),
     ),
   );
 }
 
 /**
- * The whole report.
+ * Renders a complete dry run report.
  * @param {DryRun} report
  */
 export function reportOf(report) {
@@ -261,23 +261,23 @@ export function reportOf(report) {
   return [
     lawSection(candidate.laws),
     section(
-      `What would change in ${report.table}`,
+      `Impact on ${report.table}`,
       h('div', { class: 'lead' }, verdict(report)),
       h(
         'p',
         { class: 'muted' },
-        `${counted(items, 'item')} read${complete ? ', all there are' : stopped === 'time' ? ', until the time was over' : ', up to the limit'}. Nothing was changed.`,
+        `${counted(items, 'item')} read (${complete ? 'entire table' : stopped === 'time' ? 'time limit reached' : 'item limit reached'}). Nothing was changed.`,
       ),
       ...notes.map((note) => h('p', { class: 'muted' }, plain(note))),
       examplesOf('Would change', report.different, report.differences),
       examplesOf('Would fail', report.failed, report.failed_examples),
-      examplesOf('Would be left to clients', report.unresolved, report.unresolved_examples),
-      examplesOf('Could not be read', report.unreadable, report.unreadable_examples),
+      examplesOf('Would be unresolved', report.unresolved, report.unresolved_examples),
+      examplesOf('Unreadable', report.unreadable, report.unreadable_examples),
       printed.length > 0 &&
         h(
           'div',
           {},
-          h('h3', {}, 'What the module printed'),
+          h('h3', {}, 'Module output'),
           h(
             'ul',
             { class: 'plain' },
@@ -286,10 +286,10 @@ export function reportOf(report) {
             ),
           ),
         ),
-      costs(report),
+      renderCosts(report),
       facts([
         [
-          'Tried',
+          'Candidate module',
           h(
             'span',
             {},
@@ -297,12 +297,12 @@ export function reportOf(report) {
             ` ${candidate.kind}, ${bytes(candidate.size_bytes)}`,
           ),
         ],
-        ['What it says of itself', candidate.summary && plain(candidate.summary)],
+        ['Description', candidate.summary && plain(candidate.summary)],
         [
-          'Now',
+          'Current module',
           present
             ? h('span', {}, `${present.name} `, digest(present.digest))
-            : 'no module: clients get all versions',
+            : 'none (reads return all siblings)',
         ],
       ]),
     ),

@@ -1,5 +1,5 @@
 /**
- * The indexes of a strict table, and the items that one of them has for a value.
+ * The Indexes tab, which lists and queries a strict table's secondary indexes.
  */
 import { ask, pathOf } from './api.js';
 import { announce, field, h, replace, table } from './dom.js';
@@ -12,11 +12,11 @@ import { address, attempt } from './ui.js';
 /** @typedef {import('./types.js').Page} Page */
 /** @typedef {import('./ui.js').View} View */
 
-/** Items on a page, as in the table itself. */
+/** Items per page, matching the Items tab. */
 const PAGE_ITEMS = 50;
 
 /**
- * An index in its long form.
+ * Expands the shorthand forms of an index definition.
  * @param {Index} index
  */
 function whole(index) {
@@ -25,8 +25,8 @@ function whole(index) {
 }
 
 /**
- * What was typed, as JSON. An index of the DynamoDB API knows its type, like `S:name`; in others, what
- * reads as a number, a boolean or a quoted text is one.
+ * Encodes user input as JSON. Numbers, booleans and quoted strings pass through, and other input is
+ * quoted. Input for a DynamoDB string or binary key (such as `S:name`) is always quoted.
  * @param {string} typed
  * @param {string} key
  */
@@ -36,7 +36,7 @@ function asJson(typed, key) {
 }
 
 /**
- * One page of what the address asks for.
+ * Runs the index query in the URL and shows one page of results.
  * @param {View} view
  * @param {string} name
  * @param {{ [name: string]: Index }} indexes
@@ -55,7 +55,7 @@ async function showFound({ path, query, signal }, name, indexes, place) {
   const page = await ask(`${wanted}limit=${PAGE_ITEMS}${cursor ? `&cursor=${cursor}` : ''}`, {
     signal,
   });
-  const words = `${counted(page.items.length, 'item')}${page.cursor ? ', and more follow' : ''}.`;
+  const words = `${counted(page.items.length, 'item')}${page.cursor ? ' (more available)' : ''}.`;
   announce(words);
   const next = address(path, { index, value, cursor: page.cursor });
   replace(
@@ -70,22 +70,22 @@ async function showFound({ path, query, signal }, name, indexes, place) {
 export function showIndexes(view) {
   const { main, path, query, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
-  const place = h('div', {}, h('p', { class: 'muted' }, 'Reading the definition…'));
+  const place = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const found = h('div');
   replace(main, tableHeading(name, 'Indexes'), place, found);
-  void attempt(place, 'The indexes were not read', async () => {
+  void attempt(place, 'Failed to load indexes', async () => {
     const { indexes = {} } = await definitionOf(name, signal);
     const all = Object.entries(indexes);
     if (all.length === 0) {
-      replace(place, h('p', {}, 'There are none. Strict tables can have some.'));
+      replace(place, h('p', {}, 'This table has no secondary indexes. Only strict tables support them.'));
       return;
     }
     const rows = all.map(([index, said]) => {
       const { keys, within } = whole(said);
-      const [first, second] = within ? ['the partition key', keys.join(', ')] : keys;
+      const [first, second] = within ? ['partition key', keys.join(', ')] : keys;
       return [plain(index), plain(first ?? ''), plain(second ?? '–')];
     });
-    const columns = [{ title: 'Index' }, { title: 'Looks up' }, { title: 'Sorts by', wide: true }];
+    const columns = [{ title: 'Index' }, { title: 'Lookup field' }, { title: 'Sort field', wide: true }];
     const options = all.map(([index]) => h('option', { value: index }, index));
     const index = h('select', { id: 'index' }, ...options);
     index.value = query.get('index') ?? index.value;
@@ -99,9 +99,9 @@ export function showIndexes(view) {
       { class: 'line', role: 'search', onsubmit: look },
       field('Index', index),
       field('Value', value),
-      h('button', { type: 'submit' }, 'Look up'),
+      h('button', { type: 'submit' }, 'Query'),
     );
     replace(place, table('Indexes', columns, rows), form);
-    await attempt(found, 'The items were not read', () => showFound(view, name, indexes, found));
+    await attempt(found, 'Failed to load items', () => showFound(view, name, indexes, found));
   });
 }

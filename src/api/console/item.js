@@ -1,6 +1,5 @@
 /**
- * One item: what clients get, which versions it has, who wrote them when, and which nodes hold
- * what.
+ * The item page: the value that reads return, the item's siblings and the state of each replica.
  */
 import { ask, isOutOfReach, pathOf, send, tell } from './api.js';
 import { announce, facts, h, replace, state, table } from './dom.js';
@@ -32,24 +31,24 @@ import { operate, remove, takesOperations, writeOver } from './write.js';
 /** @typedef {import('./types.js').Table} Table */
 /** @typedef {import('./ui.js').View} View */
 
-/** What a plain GET comes to, in a few words. */
+/** The severity and label for each outcome of a read. */
 const OUTCOMES = /** @type {{ [outcome: string]: ['good' | 'warn' | 'bad' | 'idle', string] }} */ ({
-  value: ['good', 'One value, no conflict'],
-  folded: ['good', 'Folded into one value'],
-  rendered: ['good', 'One state, no conflict'],
-  deleted: ['idle', 'Deleted or ended'],
-  absent: ['idle', 'There is no such item'],
-  siblings: ['warn', 'A conflict that nobody folds'],
-  unresolved: ['warn', 'The module leaves the conflict to the client'],
+  value: ['good', 'Single value, no conflict'],
+  folded: ['good', 'Siblings merged into one value'],
+  rendered: ['good', 'Single state, no conflict'],
+  deleted: ['idle', 'Deleted or expired'],
+  absent: ['idle', 'Item not found'],
+  siblings: ['warn', 'Conflict: the table has no reconciler'],
+  unresolved: ['warn', 'Conflict: left unresolved by the module'],
   failed: ['bad', 'The module failed'],
   missing: ['warn', 'This node does not have the module yet'],
-  overloaded: ['warn', 'The node had no time to fold'],
-  quarantined: ['bad', 'The module is in quarantine'],
-  refused: ['bad', 'Too few copies answered'],
+  overloaded: ['warn', 'Not merged: the node is overloaded'],
+  quarantined: ['bad', 'The module is quarantined'],
+  refused: ['bad', 'Too few replicas responded'],
 });
 
 /**
- * What clients get, word for word, and what a write has to name to replace it.
+ * Reads an item's exact value and the causal context needed to overwrite it.
  * @param {string} name
  * @param {string[]} keys
  * @param {AbortSignal} signal
@@ -66,33 +65,33 @@ async function read(name, keys, signal) {
 }
 
 /**
- * One version.
+ * Renders one sibling as a card.
  * @param {ExplainedSibling} sibling
  * @param {StoredSibling | undefined} stored
- * @param {{ isDataType: boolean, isShown: boolean, keep: (() => void) | null }} options `isShown`:
- *   its value stands above already
+ * @param {{ isDataType: boolean, isShown: boolean, keep: (() => void) | null }} options `hideValue`
+ *   is set if the page already shows this value
  */
 function version(sibling, stored, { isDataType, isShown, keep }) {
   const { node, written_at: written, deleted, size_bytes: size, held_by: held } = sibling;
-  const made = sibling.made_by_fold ? 'Folded at' : deleted ? 'Deleted through' : 'Written through';
+  const made = sibling.made_by_fold ? 'Merged on' : deleted ? 'Deleted via' : 'Written via';
   const title = h('h3', {}, `${made} ${node}`);
   const about = facts([
-    ['Type', deleted ? null : plain(sibling.content_type)],
+    ['Content type', deleted ? null : plain(sibling.content_type)],
     ['Size', deleted ? null : bytes(size)],
-    ['Ends', stored?.expires ? time(stored.expires) : null],
-    ['Held by', held.join(', ')],
+    ['Expires', stored?.expires ? time(stored.expires) : null],
+    ['Stored on', held.join(', ')],
     ['Dot', h('code', {}, sibling.dot)],
   ]);
   let value = null;
   if (isShown) value = null;
   else if (isDataType)
-    value = h('p', { class: 'muted' }, 'A state of the module, which only it can read.');
+    value = h('p', { class: 'muted' }, 'Internal state that only the module can decode.');
   else if (!deleted && stored?.value)
     value = valueOfBytes(bytesOf(stored.value), stored.content_type);
   else if (!deleted && stored) value = valueOfBytes(new Uint8Array(), stored.content_type);
   else if (!deleted)
-    value = h('p', { class: 'muted' }, 'It was replaced while this page asked. Read again.');
-  const button = keep && h('button', { onclick: keep }, 'Settle with this one…');
+    value = h('p', { class: 'muted' }, 'This sibling was overwritten while the page loaded. Refresh the item.');
+  const button = keep && h('button', { onclick: keep }, 'Resolve with this value…');
   return h(
     'li',
     { class: 'version' },
@@ -108,29 +107,29 @@ function version(sibling, stored, { isDataType, isShown, keep }) {
 function copies({ replicas }) {
   const states = new Set(replicas.map((one) => one.state).filter(Boolean));
   const saw = /** @type {{ [saw: string]: import('./dom.js').Child }} */ ({
-    nothing: state('idle', 'has nothing'),
+    nothing: state('idle', 'no data'),
     failed: state('bad', 'failed'),
-    silent: state('idle', 'not waited for'),
+    silent: state('idle', 'not awaited'),
   });
   const rows = replicas.map((one) => [
     one.node,
-    one.primary ? 'owner' : 'stand-in',
-    one.saw === 'state' ? counted(one.siblings?.length ?? 0, 'version') : saw[one.saw],
+    one.primary ? 'primary' : 'fallback',
+    one.saw === 'state' ? counted(one.siblings?.length ?? 0, 'sibling') : saw[one.saw],
     one.state ? h('code', {}, one.state.slice(0, 12)) : '–',
   ]);
-  const columns = [{ title: 'Node' }, { title: 'Part' }, { title: 'Answered' }, { title: 'State' }];
+  const columns = [{ title: 'Node' }, { title: 'Role' }, { title: 'Response' }, { title: 'State hash' }];
   const words =
     states.size > 1
-      ? 'The copies differ. They become equal by themselves; a read helps.'
-      : 'Equal states are equal copies.';
-  return section('Copies', h('p', { class: 'muted' }, words), table('Copies', columns, rows));
+      ? 'The replicas differ. Read repair and anti-entropy will synchronize them.'
+      : 'Replicas with the same state hash are in sync.';
+  return section('Replicas', h('p', { class: 'muted' }, words), table('Replicas', columns, rows));
 }
 
 /**
- * What clients get, digit for digit: an explanation has it in JSON of its own, with the members in
- * another order and numbers rounded.
+ * Renders the exact value that clients read. Avoids the copy in the explain response where
+ * possible, because it has reordered fields and rounded numbers.
  * @param {Explanation} explanation
- * @param {StoredSibling | undefined} only the version that is the answer, if it is just one
+ * @param {StoredSibling | undefined} only the item's only sibling, if reads return it unchanged
  * @param {() => ReturnType<typeof read>} ask
  */
 async function answerOf(explanation, only, ask) {
@@ -163,9 +162,10 @@ async function showExplained(view, definition, keys, place) {
   announce(words);
   const isThere = !['absent', 'deleted', 'refused'].includes(outcome);
   const change = async () => {
-    await attempt(problems, 'The item was not read', async () => {
+    await attempt(problems, 'Failed to load the item', async () => {
       const now = await read(name, keys, signal);
-      // What the dialog does not show must be on the page, or a write would replace it unseen.
+      // If the dialog cannot show the new value, use the context of the siblings on the page, so
+      // that the write never overwrites data the user has not seen.
       const { context = null } = explanation;
       const seen = typeof now.value === 'string' ? {} : { context, versions: siblings.length };
       writeOver(name, keys, { ...now, ...seen });
@@ -186,17 +186,17 @@ async function showExplained(view, definition, keys, place) {
       ? h(
           'button',
           { onclick: () => operate(name, keys, definition.reconciler ?? '') },
-          'Send an operation…',
+          'Apply operation…',
         )
-      : h('button', { onclick: () => void change() }, isThere ? 'Change…' : 'Write…'),
+      : h('button', { onclick: () => void change() }, isThere ? 'Edit…' : 'Create…'),
     isThere &&
       h('button', { onclick: () => remove(name, keys, explanation.context ?? null) }, 'Delete…'),
     h(
       'button',
-      { id: 'again', onclick: () => void attempt(place, 'The item was not read', again) },
-      'Read again',
+      { id: 'again', onclick: () => void attempt(place, 'Failed to load the item', again) },
+      'Refresh',
     ),
-    h('a', { href: address(['cluster'], { table: name, key: keys[0] ?? null }) }, 'Where it lies'),
+    h('a', { href: address(['cluster'], { table: name, key: keys[0] ?? null }) }, 'Locate on the ring'),
   );
   const again = async () => {
     await showExplained(view, definition, keys, place);
@@ -207,20 +207,20 @@ async function showExplained(view, definition, keys, place) {
   const hasValue = ['value', 'folded', 'rendered'].includes(outcome);
   const ends = stored.siblings?.find((one) => one.expires)?.expires;
   const answer = section(
-    'What clients get',
+    'Read result',
     h('div', { class: 'lead' }, state(mood, words)),
     hasValue && value,
     explanation.reason && h('p', {}, 'Reason: ', plain(explanation.reason)),
     h('p', { class: 'story' }, plain(explanation.story)),
     facts([
       [
-        'Folded by',
+        'Reconciler',
         reconciler && typeof fuel === 'number'
           ? h('span', {}, reconciler.name, ' ', digest(reconciler.digest))
           : null,
       ],
       ['Cost', typeof fuel === 'number' ? `${number(fuel)} fuel, ${duration(took ?? 0)}` : null],
-      ['Ends', siblings.length === 1 && ends ? time(ends) : null],
+      ['Expires', siblings.length === 1 && ends ? time(ends) : null],
     ]),
   );
   const inOrder = [...siblings].sort((one, other) => (one.written_at < other.written_at ? -1 : 1));
@@ -238,24 +238,24 @@ async function showExplained(view, definition, keys, place) {
     answer,
     versions.length > 0 &&
       section(
-        versions.length === 1 ? 'Who wrote it' : `${versions.length} versions behind it`,
+        versions.length === 1 ? 'Last write' : `${versions.length} siblings`,
         versions.length > 1 &&
           h(
             'p',
             { class: 'muted' },
-            'None of these writers had seen the others’ writes. A client that reads them all and writes settles it.',
+            'These values were written concurrently. To resolve the conflict, read the item and write it back with its causal context.',
           ),
         h('ol', { class: versions.length > 1 ? 'versions many' : 'versions' }, ...versions),
       ),
     copies(explanation),
     !all &&
       explanation.replicas.some(({ saw }) => saw === 'silent') &&
-      h('p', {}, h('a', { href: `${location.hash.split('?')[0]}?all=1` }, 'Wait for every copy')),
+      h('p', {}, h('a', { href: `${location.hash.split('?')[0]}?all=1` }, 'Read from all replicas')),
   );
 }
 
 /**
- * An item that browsers cannot ask for by its path.
+ * Shows an item whose key is `.` or `..`, which browsers can only read in a batch request.
  * @param {View} view
  * @param {Table} definition
  * @param {string[]} keys
@@ -288,13 +288,13 @@ async function showFromBatch({ signal }, { name, consistency }, keys, place) {
     h(
       'p',
       { class: 'muted' },
-      'Browsers take this key for the way up in a path, so only its value can be had here. “kinfold get --explain” tells more.',
+      'Browsers cannot use this key in a URL, so only the value is shown. Use “kinfold get --explain” for details.',
     ),
-    section('What clients get', isThere ? value : (item.detail ?? valueOf(item))),
+    section('Read result', isThere ? value : (item.detail ?? valueOf(item))),
     h(
       'div',
       { class: 'buttons' },
-      h('button', { onclick: change }, 'Change…'),
+      h('button', { onclick: change }, 'Edit…'),
       isThere && h('button', { onclick: () => remove(name, keys, context, condition.tag) }, 'Delete…'),
     ),
   );
@@ -305,7 +305,7 @@ export function showItem(view) {
   const { main, path, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
   const keys = path.slice(3);
-  const place = h('div', {}, h('p', { class: 'muted' }, 'Reading the item…'));
+  const place = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const shown = keys.flatMap((one, rank) => [
     rank > 0 && h('span', { class: 'muted' }, ' / '),
     key(one),
@@ -324,7 +324,7 @@ export function showItem(view) {
     heading(h('span', { 'aria-label': keys.map(keyText).join(' / ') }, ...shown)),
     place,
   );
-  void attempt(place, 'The item was not read', async () => {
+  void attempt(place, 'Failed to load the item', async () => {
     const definition = await definitionOf(name, signal);
     const usual = definition.consistency === 'strict' ? showStrict : showExplained;
     const show = isOutOfReach(keys) ? showFromBatch : usual;

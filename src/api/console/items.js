@@ -1,5 +1,5 @@
 /**
- * The items of a table: page by page, of one partition key, or by how their keys begin.
+ * The Items tab: paginated scans, queries by partition key, and key prefix search.
  */
 import { ask, isCancelled, lines, pathOf } from './api.js';
 import { announce, field, h, replace, state, table } from './dom.js';
@@ -14,11 +14,11 @@ import { takesOperations, transact, writeAnew } from './write.js';
 /** @typedef {import('./types.js').Table} Table */
 /** @typedef {import('./ui.js').View} View */
 
-/** Items on a page: two screens of a phone, and little to send when values are large. */
+/** Items per page. Kept small for mobile screens and for tables with large values. */
 const PAGE_ITEMS = 50;
-/** How many keys a search shows before it stops: who wants more knows more of the key. */
+/** A prefix search stops after this many matches. */
 const MAX_FOUND = 200;
-/** How often a search tells how far it is: faster than that nobody reads. */
+/** The minimum interval between progress updates during a search. */
 const TELL_MS = 250;
 
 /**
@@ -36,9 +36,9 @@ export function link(name, item) {
 
 /** @param {Item} item */
 export function valueOf(item) {
-  if (item.deleted) return h('span', { class: 'muted' }, item.expired ? 'ended' : 'deleted');
+  if (item.deleted) return h('span', { class: 'muted' }, item.expired ? 'expired' : 'deleted');
   if (item.conflict)
-    return state('warn', `${counted(item.conflict.length, 'version')} in conflict`);
+    return state('warn', `${counted(item.conflict.length, 'sibling')} in conflict`);
   return preview(item);
 }
 
@@ -50,8 +50,8 @@ export function list(name, items) {
   const columns = [
     { title: 'Key' },
     { title: 'Value', wide: true },
-    { title: 'Versions', number: true },
-    { title: 'Written', number: true },
+    { title: 'Siblings', number: true },
+    { title: 'Last modified', number: true },
   ];
   const rows = items.map((item) => [
     link(name, item),
@@ -59,25 +59,25 @@ export function list(name, items) {
     number(item.siblings ?? 1),
     time(item.written_at, { distance: false }),
   ]);
-  return table(`Items of ${name}`, columns, rows, { class: 'items' });
+  return table(`Items in ${name}`, columns, rows, { class: 'items' });
 }
 
 /**
- * How much is on a page, in words.
+ * Returns the caption for a page of items, such as "50 items (more available)."
  * @param {View} view
  * @param {Item[]} items
  * @param {string | null} next
  */
 function size({ query }, items, next) {
   const wanted = query.get('of');
-  const which = wanted === null ? '' : ` of ${keyText(wanted)}`;
+  const which = wanted === null ? '' : ` with partition key ${keyText(wanted)}`;
   if (items.length === 0) return `No items${which}${query.get('cursor') ? ' on this page' : ''}.`;
-  const rest = next ? ', and more follow' : query.get('cursor') ? ', the last ones' : '';
+  const rest = next ? ' (more available)' : query.get('cursor') ? ' (last page)' : '';
   return `${counted(items.length, 'item')}${which}${rest}.`;
 }
 
 /**
- * One page, as the address says.
+ * Shows the page of items that the URL selects.
  * @param {View} view
  * @param {Table} definition
  * @param {Element} place
@@ -86,7 +86,7 @@ async function showPage(view, { name }, place) {
   const { path, query, signal } = view;
   const wanted = query.get('of');
   const source = wanted === null ? `${pathOf(name)}/items` : pathOf(name, [wanted]);
-  // This one is percent-encoded bytes, in which a plus is a plus.
+  // The prefix is already percent-encoded, and a `+` in it is literal.
   const prefix = query.get('prefix');
   const more = wanted !== null && prefix ? `&prefix=${prefix}` : '';
   /** @type {Item[]} */
@@ -95,7 +95,7 @@ async function showPage(view, { name }, place) {
   const words = h('p', { class: 'muted' });
   const rows = h('div');
   replace(place, words, rows);
-  // A node that is busy, or finds much that was deleted, answers with less than it was asked for.
+  // A node returns a short page if it is busy or skips many tombstones, so keep fetching.
   do {
     const cursor = next ? `&cursor=${next}` : '';
     const limit = PAGE_ITEMS - items.length;
@@ -121,7 +121,7 @@ async function showPage(view, { name }, place) {
 }
 
 /**
- * Looks through the whole table for keys that begin like this: the cluster has no index of them.
+ * Scans the entire table for partition keys with a prefix, since no index covers them.
  * @param {View} view
  * @param {Table} definition
  * @param {Element} place
@@ -130,21 +130,21 @@ async function showPage(view, { name }, place) {
 async function search({ signal }, { name }, place, beginning) {
   const controller = new AbortController();
   signal.addEventListener('abort', () => controller.abort());
-  const told = h('p', { role: 'status' }, 'Looking through the keys…');
-  const found = h('ul', { class: 'plain found', 'aria-label': 'Keys found' });
+  const told = h('p', { role: 'status' }, 'Scanning keys…');
+  const found = h('ul', { class: 'Matching keys', 'aria-label': 'Keys found' });
   const stop = h('button', { onclick: () => controller.abort() }, 'Stop');
   replace(place, h('div', { class: 'line' }, told, stop), found);
   let seen = 0;
   let toldAt = 0;
   let cursor = /** @type {string | null} */ ('');
-  const count = () => `${counted(found.children.length, 'key')} found among ${number(seen)}`;
+  const count = () => `${counted(found.children.length, 'key')} found, ${number(seen)} scanned`;
   const end = (/** @type {string} */ words) => {
     told.textContent = `${count()}${words}`;
     stop.remove();
-    // They came in the order of the ring.
-    const names = [...found.children].map((one) => ({ one, name: one.textContent ?? '' }));
+    // The scan returns keys in ring order, so sort them for display.
+    const names = [...found.children].map((one) => ({ element: one, name: one.textContent ?? '' }));
     names.sort((left, right) => (left.name < right.name ? -1 : 1));
-    found.append(...names.map(({ one }) => one));
+    found.append(...names.map(({ element: one }) => one));
   };
   try {
     while (cursor !== null) {
@@ -158,7 +158,7 @@ async function search({ signal }, { name }, place, beginning) {
         seen += 1;
         if (line.partition_key?.startsWith(beginning)) found.append(h('li', {}, link(name, line)));
         if (found.children.length >= MAX_FOUND) {
-          end('. There may be more: say more of the key.');
+          end('. Result limit reached; use a longer prefix.');
           return;
         }
         if (performance.now() - toldAt > TELL_MS) {
@@ -170,13 +170,13 @@ async function search({ signal }, { name }, place, beginning) {
     end('.');
   } catch (error) {
     if (signal.aborted) return;
-    end(isCancelled(error) ? ' until you stopped.' : ' until it failed.');
-    if (!isCancelled(error)) place.append(failure(error, 'The search did not end'));
+    end(isCancelled(error) ? ' (stopped).' : ' (failed).');
+    if (!isCancelled(error)) place.append(failure(error, 'Search failed'));
   }
 }
 
 /**
- * What leads to items: a key, or how keys begin.
+ * Renders the form for finding items by key or key prefix.
  * @param {View} view
  * @param {Table} definition
  */
@@ -211,9 +211,9 @@ function finder({ query, path }, { name, sort_keys: isSorted }) {
     'form',
     { class: 'line', role: 'search', onsubmit: open },
     field(isSorted ? 'Partition key' : 'Key', input),
-    isSorted && field('Sort keys that begin with', sortInput),
-    h('button', { type: 'submit' }, isSorted ? 'List its items' : 'Open'),
-    h('button', { type: 'button', onclick: find }, 'Find keys that begin so'),
+    isSorted && field('Sort key prefix', sortInput),
+    h('button', { type: 'submit' }, isSorted ? 'Query' : 'Open'),
+    h('button', { type: 'button', onclick: find }, 'Search by key prefix'),
   );
 }
 
@@ -221,10 +221,10 @@ function finder({ query, path }, { name, sort_keys: isSorted }) {
 export function showItems(view) {
   const { main, path, query, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
-  const place = h('div', {}, h('p', { class: 'muted' }, 'Reading items…'));
+  const place = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const above = h('div');
   replace(main, tableHeading(name, 'Items'), above, place);
-  void attempt(place, 'The items were not read', async () => {
+  void attempt(place, 'Failed to load items', async () => {
     const definition = await definitionOf(name, signal);
     const isDataType = await takesOperations(definition, signal);
     const create =
@@ -232,9 +232,9 @@ export function showItems(view) {
       h(
         'div',
         { class: 'buttons' },
-        h('button', { onclick: () => writeAnew(definition, isDataType) }, 'Write an item…'),
+        h('button', { onclick: () => writeAnew(definition, isDataType) }, 'Create item…'),
         definition.consistency === 'strict' &&
-          h('button', { onclick: () => transact(definition) }, 'Send a transaction…'),
+          h('button', { onclick: () => transact(definition) }, 'Run transaction…'),
       );
     replace(above, h('div', { class: 'apart' }, finder(view, definition), create));
     const beginning = query.get('begins');
@@ -244,7 +244,8 @@ export function showItems(view) {
 }
 
 /**
- * A table's definition, or what can be known of it with a key that may not observe.
+ * Fetches a table's definition. Without the `observe` permission, infers a partial definition from
+ * the first item.
  * @param {string} name
  * @param {AbortSignal} signal
  * @returns {Promise<Table>}

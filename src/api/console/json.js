@@ -1,12 +1,12 @@
 /**
- * JSON as it was written: `JSON.parse` rounds long numbers, and a page that shows a rounded
- * number, or writes it back, lies.
+ * Lossless JSON handling. `JSON.parse` rounds long numbers, which would make the console display
+ * and write back wrong values.
  */
 
-/** How many digits every double keeps. */
+/** The number of significant decimal digits that a double always preserves. */
 const SURE_DIGITS = 15;
 
-/** A number that a double does not hold. */
+/** The source text of a number that may not fit in a double. */
 class Digits {
   /** @param {string} source */
   constructor(source) {
@@ -15,7 +15,7 @@ class Digits {
 }
 
 /**
- * Reads JSON. Numbers keep their digits in browsers that tell them.
+ * Parses JSON, preserving long numbers if the browser passes source text to the reviver.
  * @param {string} text
  * @returns {any}
  */
@@ -36,7 +36,7 @@ export function parse(text) {
 }
 
 /**
- * JSON on one line. Stops soon after `limit` characters, since nobody reads more in a list.
+ * Serializes a value as single-line JSON, truncating it shortly after `limit` characters.
  * @param {unknown} value
  * @param {number} [limit]
  * @returns {string}
@@ -61,8 +61,7 @@ export function compact(value, limit = Infinity) {
 }
 
 /**
- * The same JSON, with a line for each member. Works on the text, and so changes nothing in it but
- * the space between its parts.
+ * Pretty-prints JSON text without parsing its values, so that only whitespace changes.
  * @param {string} text valid JSON
  */
 export function indent(text) {
@@ -88,7 +87,7 @@ export function indent(text) {
 }
 
 /**
- * Whether a content type says that its bytes are JSON.
+ * Returns whether a content type denotes JSON.
  * @param {string | null | undefined} type
  */
 export function isJson(type) {

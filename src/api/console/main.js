@@ -1,6 +1,6 @@
 /**
- * Which address shows what. Every view has an address of its own, so that it can be linked to and
- * the back button works; keys of items are in it, access keys are not.
+ * The console's router. Each view has its own URL fragment, so links and the back button work. URLs
+ * may contain item keys, but never access keys.
  */
 import { access } from './api.js';
 import { announce, replace } from './dom.js';
@@ -47,7 +47,7 @@ let shown = '';
 function show() {
   const hash = location.hash.replace(/^#\/?/, '');
   if (!hash) {
-    // The entry without a view is replaced, or the back button would lead here again and again.
+    // Replace the history entry, or the back button would trigger this redirect again.
     location.replace(address(['cluster']));
     return;
   }
@@ -65,17 +65,17 @@ function show() {
   main.className = '';
   replace(main);
   if (open) open(view);
-  else replace(main, heading('Nothing is here'), 'The address names no view. Begin at the top.');
+  else replace(main, heading('Page not found'), 'Choose a page from the navigation bar.');
   const title = main.querySelector('h1');
   document.title = `${title?.textContent ?? 'Console'} · kinfold`;
-  // Who follows a link goes on at the heading of what it opened. The first view is the browser's.
+  // Focus the heading after navigation, but keep the browser's default on the initial load.
   if (shown && shown !== hash) title?.focus({ preventScroll: true });
   if (shown && shown.split('?')[0] !== place) window.scrollTo(0, 0);
   shown = hash;
 }
 
 function showKey() {
-  keyButton.textContent = access.key ? 'Key in use' : 'Key…';
+  keyButton.textContent = access.key ? 'Access key set' : 'Access key…';
 }
 
 window.addEventListener('hashchange', show);

@@ -1,12 +1,12 @@
 /**
- * What `/metrics` says about the node that answers, and whether it is well.
+ * Health checks for the node that serves the console, based on its `/metrics`.
  */
 import { send } from './api.js';
 import { section } from './ui.js';
 import { h, state, table } from './dom.js';
 import { bytes, duration, number } from './text.js';
 
-/** These are where the alerts of `deploy/prometheus/` begin, too. */
+/** These thresholds match the alert rules in `deploy/prometheus/`. */
 const LONG_LOG_BYTES = 2_000_000_000;
 const LEAST_FREE_SHARE = 0.15;
 const SLOW_COMMIT_SECONDS = 0.25;
@@ -14,7 +14,7 @@ const SLOW_COMMIT_SECONDS = 0.25;
 /** @typedef {{ name: string, labels: { [label: string]: string }, value: number }} Sample */
 
 /**
- * Reads the text of Prometheus. What is no sample is passed over.
+ * Parses the Prometheus text format, skipping lines that are not samples.
  * @param {string} text
  * @returns {Sample[]}
  */
@@ -47,55 +47,55 @@ const isZero = (value) => value === 0;
 /** @type {Check[]} */
 const CHECKS = [
   {
-    title: 'Disk failures',
+    title: 'Storage errors',
     metric: 'store_failures_total',
     isWell: isZero,
-    else: 'The disk fails, or a row is damaged: see the node’s log.',
+    else: 'The disk is failing or a row is corrupt. Check the node’s log.',
   },
   {
-    title: 'Log of the store',
+    title: 'WAL size',
     metric: 'store_log_bytes',
     isWell: (value) => value < LONG_LOG_BYTES,
     show: bytes,
-    else: 'If it keeps growing, another program holds a file of the store open.',
+    else: 'If the WAL keeps growing, another process has a database file open.',
   },
   {
-    title: 'Writes waiting for the disk',
+    title: 'Write queue depth',
     metric: 'store_queue_depth',
     label: ['queue', 'write'],
     isWell: (value) => value < 1000,
-    else: 'The disk is slower than the writes.',
+    else: 'The disk cannot keep up with writes.',
   },
   {
-    title: 'Quorums not met',
+    title: 'Quorum failures',
     metric: 'quorums_total',
     label: ['outcome', 'unmet'],
     isWell: isZero,
-    else: 'Requests found too few copies since this node started.',
+    else: 'Some requests reached too few replicas.',
   },
   {
     title: 'Rows repaired',
     metric: 'trees_corrected_total',
     isWell: isZero,
-    else: 'Rows were damaged or vanished, and were repaired.',
+    else: 'Corrupt or missing rows were repaired.',
   },
   {
-    title: 'Failed folds',
+    title: 'Merge failures',
     metric: 'fold_failures_total',
     isWell: isZero,
-    else: 'A module fails: see under Playground which one.',
+    else: 'A module is failing. See the Modules page.',
   },
   {
-    title: 'Modules in quarantine',
+    title: 'Quarantined modules',
     metric: 'reconciler_quarantined',
     isWell: isZero,
-    else: 'Clients get siblings unfolded: see under Playground.',
+    else: 'Reads return unmerged siblings. See the Modules page.',
   },
   {
     title: 'Log lines dropped',
     metric: 'log_lines_dropped_total',
     isWell: isZero,
-    else: 'Nobody reads this node’s log.',
+    else: 'The node’s log output is not being consumed.',
   },
 ];
 
@@ -112,7 +112,7 @@ function sum(all, metric, label) {
 }
 
 /**
- * Within how many seconds 99 in 100 were done; null if there were none.
+ * Returns the upper bound of the bucket with the 99th percentile, or null if there are no samples.
  * @param {Sample[]} all
  * @param {string} metric a histogram
  */
@@ -128,14 +128,14 @@ function usually(all, metric) {
 
 /**
  * @param {boolean} isWell
- * @param {string} words what it means if it is not
+ * @param {string} words the advice to show if the check fails
  */
 function verdict(isWell, words) {
-  return isWell ? state('good', 'well') : h('span', {}, state('warn', 'look closer'), ` ${words}`);
+  return isWell ? state('good', 'healthy') : h('span', {}, state('warn', 'warning'), ` ${words}`);
 }
 
 /**
- * What is known of the disk itself.
+ * Returns the table rows for free disk space and commit latency.
  * @param {Sample[]} all
  */
 function disk(all) {
@@ -144,20 +144,20 @@ function disk(all) {
   const size = sum(all, 'disk_size_bytes');
   if (free !== null && size) {
     const hasRoom = free / size >= LEAST_FREE_SHARE;
-    const words = 'The disk fills up: make room, or add nodes.';
-    rows.push(['Free on the disk', `${bytes(free)} of ${bytes(size)}`, verdict(hasRoom, words)]);
+    const words = 'Disk space is low. Free up space or add nodes.';
+    rows.push(['Free disk space', `${bytes(free)} of ${bytes(size)}`, verdict(hasRoom, words)]);
   }
   const commit = usually(all, 'store_commit_seconds');
   if (commit !== null) {
-    const text = Number.isFinite(commit) ? `within ${duration(commit * 1e6)}` : 'slow';
-    const words = 'Every write waits for the disk: look for others who use it.';
-    rows.push(['99 in 100 commits', text, verdict(commit <= SLOW_COMMIT_SECONDS, words)]);
+    const text = Number.isFinite(commit) ? `≤ ${duration(commit * 1e6)}` : 'slow';
+    const words = 'The disk is slowing down writes. Check for other processes that use it.';
+    rows.push(['Commit latency (p99)', text, verdict(commit <= SLOW_COMMIT_SECONDS, words)]);
   }
   return rows;
 }
 
 /**
- * How this node and its disk fare.
+ * Fetches the node's metrics and renders the health section.
  * @param {string} node
  * @param {AbortSignal} signal
  */
@@ -174,10 +174,10 @@ export async function health(node, signal) {
       verdict(check.isWell(value), check.else),
     ]);
   }
-  const columns = [{ title: 'Check' }, { title: 'Now', number: true }, { title: 'State' }];
+  const columns = [{ title: 'Check' }, { title: 'Value', number: true }, { title: 'Status' }];
   return section(
-    'Disk and work',
-    h('p', { class: 'muted' }, `Of node ${node}, which serves this page, since it started.`),
-    table('Disk and work of this node', columns, rows, { class: 'narrow' }),
+    'Node health',
+    h('p', { class: 'muted' }, `Metrics for node ${node} since it started.`),
+    table('Node health', columns, rows, { class: 'narrow' }),
   );
 }

@@ -1,5 +1,5 @@
 /**
- * One module: how it fares, which versions there are, and the way back to an earlier one.
+ * The page for a single module: health, version history and rollback.
  */
 import { ask, isCancelled, tell } from './api.js';
 import { announce, facts, h, refresh, replace, state, table } from './dom.js';
@@ -20,11 +20,11 @@ import {
 /** @typedef {import('./types.js').Module} Module */
 /** @typedef {import('./ui.js').View} View */
 
-/** How often a module is looked at: soon enough to take a bad one back. */
+/** The polling interval, short enough to notice a bad version and roll it back quickly. */
 const POLL_MS = 3_000;
 
 /**
- * How often it failed. To refuse a value is no failure.
+ * Returns the module's failure count, excluding values that it rejected.
  *
  * @param {Health} health
  */
@@ -44,25 +44,25 @@ function healthOf(health) {
   } = health;
   const regressed = health.regressed_items ?? 0;
   const mood = health.quarantined_since
-    ? state('bad', 'In quarantine: clients get all versions unfolded')
+    ? state('bad', 'Quarantined: reads return unmerged siblings')
     : regressed > 0
-      ? state('bad', `Refuses ${counted(regressed, 'item')} that another version takes`)
+      ? state('bad', `Rejects ${counted(regressed, 'item')} that another version accepts`)
     : failures > 0
-      ? state('warn', 'It has failed')
+      ? state('warn', 'Some calls have failed')
       : state('good', 'No failures');
   return h(
     'div',
     {},
     h('div', { class: 'lead' }, mood),
     facts([
-      ['Folds', number(folds)],
+      ['Merges', number(folds)],
       ['Failures', number(failures)],
-      ['Values refused', number(refusals)],
-      ['Items that wait', number(items)],
-      ['Requests spared', number(spared)],
+      ['Rejected values', number(refusals)],
+      ['Failing items', number(items)],
+      ['Skipped calls', number(spared)],
       ['Last failure', last && h('span', {}, time(last.at), ' ', plain(last.error))],
       [
-        'Refused last of those',
+        'Last regression',
         health.last_regression &&
           h('span', {}, plain(health.last_regression.item), ' ', plain(health.last_regression.error)),
       ],
@@ -76,34 +76,34 @@ function versionsTable(module) {
     { title: 'Version' },
     { title: 'Uploaded', number: true },
     { title: 'Size', number: true },
-    { title: 'Laws', wide: true },
-    { title: 'State' },
+    { title: 'Law check', wide: true },
+    { title: 'Status' },
   ];
   const rows = module.versions.map((one) => {
     const makeCurrent = () =>
       confirm({
-        title: 'Make this version current?',
+        title: 'Roll back to this version?',
         words: [
           h(
             'p',
             {},
             digest(one.digest),
-            ` folds ${module.tables.join(', ') || 'no table'} from then on, on all nodes.`,
+            ` will become the current version on all nodes. Affected tables: ${module.tables.join(', ') || 'none'}.`,
           ),
           h(
             'p',
             { class: 'muted' },
-            'What the present one folded before a write stays as it was stored.',
+            'Merge results that have already been stored are not reverted.',
           ),
         ],
-        verb: 'Make it current',
-        what: 'The version was not changed',
+        verb: 'Roll back',
+        what: 'Failed to roll back',
         explain: harmOf,
         act: async (signal, isConfirmed) => {
           const name = encodeURIComponent(module.name);
           const path = `v1/reconcilers/${name}/rollback${isConfirmed ? `?confirm=${name}` : ''}`;
           await tell('POST', path, { digest: one.digest }, signal);
-          announce('The earlier version is current.');
+          announce('Module rolled back.');
           window.dispatchEvent(new Event('hashchange'));
         },
       });
@@ -117,10 +117,10 @@ function versionsTable(module) {
         : h(
             'button',
             {
-              'aria-label': `Roll back to this… (${one.digest.slice(7, 19)})`,
+              'aria-label': `Roll back… (${one.digest.slice(7, 19)})`,
               onclick: makeCurrent,
             },
-            'Roll back to this…',
+            'Roll back…',
           ),
     ];
   });
@@ -130,7 +130,7 @@ function versionsTable(module) {
 /** @param {View} view */
 export function showModule({ main, path, signal }) {
   const name = decodeURIComponent(path[1] ?? '');
-  const about = h('div', {}, h('p', { class: 'muted' }, 'Reading the module…'));
+  const about = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const health = h('div');
   const versions = h('div');
   const problem = h('div');
@@ -154,19 +154,19 @@ export function showModule({ main, path, signal }) {
       refresh(
         about,
         module.summary && h('p', {}, plain(module.summary)),
-        h('p', {}, ...(links.length > 0 ? ['Folds ', ...links, '.'] : ['No table uses it.'])),
+        h('p', {}, ...(links.length > 0 ? ['Used by ', ...links, '.'] : ['Not used by any table.'])),
         h(
           'p',
           {},
           h(
             'a',
             { href: address(['playground'], { module: name, table: module.tables[0] }) },
-            'Try it on a table',
+            'Start a dry run',
           ),
         ),
       );
-      if (module.health) refresh(health, section('On this node', healthOf(module.health)));
-      // These have buttons, and change only when somebody changes them.
+      if (module.health) refresh(health, section('Health on this node', healthOf(module.health)));
+      // These sections contain buttons, so re-render them only when the versions change.
       const now = JSON.stringify([
         module.digest,
         module.versions.map((one) => one.digest),
@@ -176,18 +176,18 @@ export function showModule({ main, path, signal }) {
       seen = now;
       const history = [...module.history]
         .reverse()
-        .map(({ at, deed, digest: which, node }) =>
-          h('li', {}, time(at), ` ${deed} `, digest(which), ` through ${node}`),
+        .map(({ at, deed: action, digest: which, node }) =>
+          h('li', {}, time(at), ` ${action} `, digest(which), ` via ${node}`),
         );
       replace(
         versions,
         section('Versions', versionsTable(module)),
-        history.length > 0 && section('What was done', h('ol', { class: 'plain' }, ...history)),
+        history.length > 0 && section('History', h('ol', { class: 'plain' }, ...history)),
       );
     } catch (error) {
       if (!isCancelled(error) && problem.childElementCount === 0) {
         replace(about);
-        replace(problem, failure(error, 'The module was not read'));
+        replace(problem, failure(error, 'Failed to load the module'));
       }
       return !isFinal(error);
     }

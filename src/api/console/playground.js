@@ -1,5 +1,5 @@
 /**
- * Trying a module on what a table stores, before a client sees what it does; then pushing it.
+ * The Modules page, which lists modules, dry-runs them on stored items and uploads them.
  */
 import { ask, isCancelled, pathOf, Problem, send, tell } from './api.js';
 import { drawCase, fromProblem } from './counterexample.js';
@@ -13,41 +13,41 @@ import { address, attempt, confirm, failure, heading, Mistake, section } from '.
 /** @typedef {import('./types.js').Table} Table */
 /** @typedef {import('./ui.js').View} View */
 
-/** The largest module that a node takes, in bytes. */
+/** The maximum module size that a node accepts. */
 const MAX_MODULE_BYTES = 8 << 20;
-/** How many items are tried unless somebody says otherwise: an answer within seconds. */
+/** The default number of items in a dry run, small enough to finish within seconds. */
 const USUAL_LIMIT = 1000;
 const MAX_LIMIT = 100_000;
-/** How every WebAssembly file begins. */
+/** The first four bytes of every WebAssembly binary. */
 const MAGIC = [0x00, 0x61, 0x73, 0x6d];
 
 /** @param {string} name */
 const moduleAddress = (name) => address(['playground', encodeURIComponent(name)]);
 
 /**
- * Says at once what a node would refuse.
+ * Throws if the file is too large or is not WebAssembly, which saves a failed upload.
  * @param {File} file
  */
 async function checkFile(file) {
   if (file.size > MAX_MODULE_BYTES) {
     throw new Mistake(
-      `${file.name} has ${bytes(file.size)}; a module has ${bytes(MAX_MODULE_BYTES)} at most.`,
+      `${file.name} is ${bytes(file.size)}; the maximum module size is ${bytes(MAX_MODULE_BYTES)}.`,
     );
   }
   const start = new Uint8Array(await file.slice(0, MAGIC.length).arrayBuffer());
   if (!MAGIC.every((byte, place) => start[place] === byte)) {
     throw new Mistake(
-      `${file.name} is no WebAssembly. “kinfold reconciler build” makes a .wasm file.`,
+      `${file.name} is not a WebAssembly file. Build one with “kinfold reconciler build”.`,
     );
   }
 }
 
 /**
- * Makes a module current, after a look at whom that concerns.
+ * Opens the upload dialog, which lists the tables that the new version would affect.
  * @param {File} file
  * @param {Table[]} tables
  * @param {Table | undefined} tried
- * @param {Element} place where a refusal is drawn
+ * @param {Element} place receives the counterexample if the law check fails
  */
 function push(file, tables, tried, place) {
   const proposed = file.name
@@ -68,15 +68,15 @@ function push(file, tables, tried, place) {
     );
     const names = users.map((one) => one.name).join(', ');
     effect.textContent = names
-      ? `${names} ${users.length === 1 ? 'folds' : 'fold'} with it from then on, on all nodes.`
-      : 'No table uses this name yet, so nothing changes for clients.';
+      ? `The module will take effect on all nodes for: ${names}.`
+      : 'No table uses this name yet, so clients are not affected.';
   };
   name.addEventListener('input', tell_);
   use.addEventListener('input', tell_);
   tell_();
   let isPushed = false;
   confirm({
-    title: 'Push this module?',
+    title: 'Upload this module?',
     words: [
       field('Name', name),
       effect,
@@ -88,20 +88,20 @@ function push(file, tables, tried, place) {
           h(
             'label',
             { for: use.id },
-            `Have ${tried.name} fold with it, instead of ${tried.reconciler ?? 'none'}`,
+            `Use as the reconciler for ${tried.name} (currently ${tried.reconciler ?? 'none'})`,
           ),
         ),
     ],
-    verb: 'Push',
+    verb: 'Upload',
     what: () =>
       isPushed
-        ? `The module is pushed, but ${tried?.name} does not fold with it`
-        : 'The module was not pushed',
+        ? `Uploaded the module, but did not assign it to ${tried?.name}`
+        : 'Failed to upload the module',
     explain: harmOf,
     act: async (signal, isConfirmed) => {
       isPushed = false;
       const chosen = name.value.trim();
-      if (!chosen) throw new Mistake('The module needs a name.');
+      if (!chosen) throw new Mistake('Enter a module name.');
       /** @param {string} what */
       const confirmed = (what) => (isConfirmed ? `?confirm=${encodeURIComponent(what)}` : '');
       const path = `v1/reconcilers/${encodeURIComponent(chosen)}${confirmed(chosen)}`;
@@ -112,7 +112,7 @@ function push(file, tables, tried, place) {
         const example = error instanceof Problem && error.document.counterexample;
         if (example) {
           const found = fromProblem(/** @type {import('./types.js').Counterexample} */ (example));
-          replace(place, section('Refused: it breaks a law', drawCase(found)));
+          replace(place, section('Upload rejected: law check failed', drawCase(found)));
         }
         throw error;
       }
@@ -121,7 +121,7 @@ function push(file, tables, tried, place) {
         const path = `${pathOf(tried.name)}${confirmed(tried.name)}`;
         await tell('PATCH', path, { reconciler: chosen }, signal);
       }
-      announce('The module is current.');
+      announce('Module uploaded.');
       location.hash = moduleAddress(chosen);
     },
   });
@@ -133,20 +133,20 @@ function modulesTable(modules) {
     h('a', { href: moduleAddress(module.name) }, plain(module.name)),
     module.tables.join(', ') || '–',
     module.health?.quarantined_since
-      ? state('bad', 'in quarantine')
+      ? state('bad', 'quarantined')
       : module.health?.regressed_items
-        ? state('bad', `refuses ${counted(module.health.regressed_items, 'item')}`)
+        ? state('bad', `rejects ${counted(module.health.regressed_items, 'item')}`)
       : module.health && failuresOf(module.health) > 0
         ? state('warn', counted(failuresOf(module.health), 'failure'))
-        : state('good', 'well'),
+        : state('good', 'healthy'),
     lawsOf(module.laws),
     number(module.versions.length),
   ]);
   const columns = [
     { title: 'Module' },
     { title: 'Tables' },
-    { title: 'On this node' },
-    { title: 'Laws', wide: true },
+    { title: 'Health on this node' },
+    { title: 'Law check', wide: true },
     { title: 'Versions', number: true },
   ];
   return table('Modules', columns, rows);
@@ -167,21 +167,21 @@ function showTrial({ query, signal }, tables, modules, place) {
   const known = h(
     'select',
     { id: 'module-known' },
-    h('option', { value: '' }, 'the file above'),
+    h('option', { value: '' }, 'Selected file'),
     ...modules.map(({ name }) => h('option', { value: name }, name)),
   );
   const names = tables.map(({ name, reconciler }) =>
     h('option', { value: name }, `${name} (${reconciler ?? 'none'})`),
   );
-  const tableInput = h('select', { id: 'trial-table' }, ...names);
+  const tableInput = h('select', { id: 'dry-run-table' }, ...names);
   const limit = h('input', {
-    id: 'trial-limit',
+    id: 'dry-run-limit',
     type: 'number',
     min: '1',
     max: String(MAX_LIMIT),
     value: String(USUAL_LIMIT),
   });
-  const pushButton = h('button', { type: 'button', hidden: true }, 'Push this module…');
+  const pushButton = h('button', { type: 'button', hidden: true }, 'Upload module…');
   const wanted = query.get('table');
   if (wanted) tableInput.value = wanted;
   known.value = query.get('module') ?? '';
@@ -194,7 +194,7 @@ function showTrial({ query, signal }, tables, modules, place) {
     chosen.textContent = bytes(given.size);
     pushButton.hidden = false;
     replace(outcome);
-    void attempt(outcome, 'This file will not do', () => checkFile(given)).then(() => {
+    void attempt(outcome, 'Invalid module file', () => checkFile(given)).then(() => {
       pushButton.hidden = outcome.childElementCount > 0;
     });
   };
@@ -217,11 +217,11 @@ function showTrial({ query, signal }, tables, modules, place) {
     try {
       const candidate = known.value ? { reconciler: known.value } : file;
       if (!candidate)
-        throw new Mistake('Choose a module first: a .wasm file, or one that the cluster has.');
+        throw new Mistake('Choose a module first: a .wasm file or an installed module.');
       if (candidate instanceof File) await checkFile(candidate);
       if (tables.length === 0) {
         throw new Mistake(
-          'There is no table yet, whose items it could be tried on. “kinfold reconciler check” checks the laws without one.',
+          'A dry run needs a table. To check only the merge laws, use “kinfold reconciler check”.',
         );
       }
       const options = { limit: Number(limit.value), signal: ours.signal, place: progress };
@@ -230,19 +230,19 @@ function showTrial({ query, signal }, tables, modules, place) {
       const title = outcome.querySelector('h2');
       title?.setAttribute('tabindex', '-1');
       title?.focus();
-      announce('The dry run is done.');
+      announce('Dry run complete.');
     } catch (error) {
       if (signal.aborted || ours !== controller) return;
       if (isCancelled(error))
         replace(outcome, h('p', { role: 'status' }, 'Stopped. Nothing was changed.'));
-      else replace(outcome, failure(error, 'The module was not tried'));
+      else replace(outcome, failure(error, 'Dry run failed'));
     }
   };
 
   const zone = h(
     'div',
     { class: 'drop' },
-    h('label', { for: input.id }, 'Module, a .wasm file'),
+    h('label', { for: input.id }, 'Module file (.wasm)'),
     input,
     chosen,
   );
@@ -267,10 +267,10 @@ function showTrial({ query, signal }, tables, modules, place) {
       h(
         'div',
         { class: 'line' },
-        field('Try', known),
-        field('On the items of', tableInput),
-        field('Items at most', limit),
-        h('button', { type: 'submit', class: 'primary' }, 'Try it'),
+        field('Module', known),
+        field('Table', tableInput),
+        field('Item limit', limit),
+        h('button', { type: 'submit', class: 'primary' }, 'Start dry run'),
         pushButton,
       ),
     ),
@@ -281,7 +281,7 @@ function showTrial({ query, signal }, tables, modules, place) {
 /** @param {View} view */
 export function showPlayground(view) {
   const { main, signal } = view;
-  const trial = h('div', {}, h('p', { class: 'muted' }, 'Reading tables and modules…'));
+  const trial = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const list = h('div');
   replace(
     main,
@@ -289,21 +289,21 @@ export function showPlayground(view) {
     h(
       'p',
       { class: 'muted' },
-      'See what a module would make of the items that a table has. The module is kept nowhere, and clients notice nothing.',
+      'Upload a module, or test it first with a dry run on a table’s items. A dry run does not install the module or affect clients.',
     ),
     trial,
     list,
   );
-  void attempt(trial, 'The playground could not begin', async () => {
+  void attempt(trial, 'Failed to load tables and modules', async () => {
     const [{ tables }, { reconcilers = [] }] = await Promise.all([
       /** @type {Promise<{ tables: Table[] }>} */ (ask('v1/tables', { signal })),
-      // A key may try modules on a table without the right to see all of them.
+      // An access key may permit dry runs on a table without permitting a list of all modules.
       /** @type {Promise<{ reconcilers?: Module[] }>} */ (
         ask('v1/reconcilers', { signal, fine: [403] })
       ),
     ]);
     showTrial(view, tables, reconcilers, trial);
     if (reconcilers.length > 0)
-      replace(list, section('Modules of this cluster', modulesTable(reconcilers)));
+      replace(list, section('Installed modules', modulesTable(reconcilers)));
   });
 }

@@ -1,24 +1,24 @@
 /**
- * The ring, drawn: each partition is a place on the circle, and its owners are the tracks, the
- * preferred one outside.
+ * Draws the hash ring. Each partition is a sector with one concentric track per replica. The
+ * outermost track is the first primary.
  */
 import { h, svg } from './dom.js';
 import { counted, number } from './text.js';
 
 /** @typedef {import('./types.js').Ring} Ring */
 
-/** How many nodes have a colour of their own: more cannot be told apart. */
+/** The number of distinguishable node colours. Additional nodes are grey. */
 const COLOURS = 8;
-/** How many places are drawn at most: finer ones are thinner than a pixel. */
+/** The maximum number of sectors. With more, each would be narrower than a pixel. */
 const MAX_PLACES = 1024;
-/** How many owners of a partition are drawn: the others have no room. */
+/** The maximum number of replicas per partition that fit in the drawing. */
 const MAX_TRACKS = 5;
 const SIZE = 320;
 const OUTER = 150;
 const INNER = 78;
 
 /**
- * @param {number} turn from 0 to 1, from the top clockwise
+ * @param {number} turn the fraction of a full circle, clockwise from the top
  * @param {number} radius
  */
 function point(turn, radius) {
@@ -29,14 +29,14 @@ function point(turn, radius) {
 }
 
 /**
- * A piece of a track.
+ * Returns the SVG path for one arc of a track.
  * @param {number} from
  * @param {number} to
  * @param {number} outer
  * @param {number} inner
  */
 function arc(from, to, outer, inner) {
-  // A whole circle has no beginning, and would not be drawn.
+  // SVG omits an arc whose endpoints coincide, so stop just short of a full circle.
   const end = Math.min(to, from + 0.9999);
   const large = end - from > 0.5 ? 1 : 0;
   return [
@@ -48,7 +48,7 @@ function arc(from, to, outer, inner) {
 }
 
 /**
- * The colour of a node: by its name, so that it is the same whichever node is asked.
+ * Returns a node's colour class. Assigning colours in name order keeps them the same on all nodes.
  * @param {Ring} ring
  * @param {string | undefined} name
  */
@@ -61,7 +61,7 @@ function colour(ring, name) {
 }
 
 /**
- * For each node the pieces that it has on a track.
+ * Returns each node's arcs on a track, joining adjacent partitions.
  * @param {Ring} ring
  * @param {number} track
  */
@@ -88,18 +88,18 @@ function pieces(ring, track) {
 
 /**
  * @param {Ring} ring
- * @param {{ partition?: number | null, picked?: string | null }} [options] what to point at: a
- *   partition, and the node whose pieces stand out
+ * @param {{ partition?: number | null, picked?: string | null }} [options] the partition to mark
+ *   and the node to highlight
  */
 export function drawRing(ring, { partition = null, picked = null } = {}) {
   const tracks = Math.min(Math.max(0, ...ring.owners.map((owners) => owners.length)), MAX_TRACKS);
   const width = (OUTER - INNER) / Math.max(tracks, 1);
-  const words = `The ring of ${counted(ring.partitions, 'partition')} and their owners. The table beside it says the same.`;
+  const words = `Hash ring with ${counted(ring.partitions, 'partition')}. The adjacent table lists the partitions per node.`;
   const drawing = svg('svg', {
     viewBox: `0 0 ${SIZE} ${SIZE}`,
     role: 'img',
     'aria-label': words,
-    class: picked === null ? 'ring' : 'ring has-pick',
+    class: picked === null ? 'ring' : 'ring has-selection',
   });
   for (let track = 0; track < tracks; track += 1) {
     const outer = OUTER - track * width;
@@ -129,7 +129,7 @@ export function drawRing(ring, { partition = null, picked = null } = {}) {
 }
 
 /**
- * How many partitions each node owns, and for how many it is asked first.
+ * Counts each node's partitions, in total and as first primary.
  * @param {Ring} ring
  */
 export function shares(ring) {
@@ -146,7 +146,7 @@ export function shares(ring) {
 }
 
 /**
- * The colour that a node has on the ring.
+ * Renders a legend swatch in the node's colour.
  * @param {Ring} ring
  * @param {string} name
  */

@@ -1,6 +1,6 @@
 /**
- * An item of a strict table: its one value, and what to do with it. A write names the state that the
- * reader has seen, so nobody's change is lost.
+ * The item page for strict tables. Edits are conditional on the ETag of the displayed value, which
+ * prevents lost updates.
  */
 import { ask, pathOf, send } from './api.js';
 import { announce, facts, h, replace, state, table } from './dom.js';
@@ -15,14 +15,14 @@ import { operate, remove, takesOperations, writeOver } from './write.js';
 
 /** @param {Explanation} explanation */
 function nodes({ replicas, leader }) {
-  const rows = replicas.map(({ node }) => [node, node === leader ? 'leads, and has answered' : '–']);
-  const columns = [{ title: 'Node' }, { title: 'Part' }];
-  const words = 'A majority of these nodes decides every write.';
-  return section('Nodes', h('p', { class: 'muted' }, words), table('Nodes', columns, rows));
+  const rows = replicas.map(({ node }) => [node, node === leader ? 'leader' : '–']);
+  const columns = [{ title: 'Node' }, { title: 'Role' }];
+  const words = 'A write commits once a majority of these nodes has stored it.';
+  return section('Raft group', h('p', { class: 'muted' }, words), table('Raft group', columns, rows));
 }
 
 /**
- * The value as it is now, word for word.
+ * Reads an item's exact value and ETag. The ETag is null if the item does not exist.
  * @param {string} path
  * @param {AbortSignal} signal
  */
@@ -52,7 +52,7 @@ export async function showStrict(view, definition, keys, place) {
     takesOperations(definition, signal),
   ]);
   const isThere = now.tag !== null;
-  const words = isThere ? 'One value, the same for everybody' : 'There is no such item';
+  const words = isThere ? 'Latest committed value' : 'Item not found';
   announce(words);
   const problems = h('div');
   const again = async () => {
@@ -63,15 +63,15 @@ export async function showStrict(view, definition, keys, place) {
     ? h(
         'button',
         { onclick: () => operate(name, keys, definition.reconciler ?? '') },
-        'Send an operation…',
+        'Apply operation…',
       )
     : h(
         'button',
         { onclick: () => writeOver(name, keys, { ...now, context: null, versions: 1 }) },
-        isThere ? 'Change…' : 'Write…',
+        isThere ? 'Edit…' : 'Create…',
       );
   const deletion = h('button', { onclick: () => remove(name, keys, null, now.tag) }, 'Delete…');
-  // A table of the DynamoDB API is written through that API alone.
+  // DynamoDB tables can only be written through the DynamoDB API.
   const isOwn = definition.api !== 'dynamodb';
   const buttons = h(
     'div',
@@ -80,17 +80,17 @@ export async function showStrict(view, definition, keys, place) {
     isOwn && isThere && deletion,
     h(
       'button',
-      { id: 'again', onclick: () => void attempt(problems, 'The item was not read', again) },
-      'Read again',
+      { id: 'again', onclick: () => void attempt(problems, 'Failed to load the item', again) },
+      'Refresh',
     ),
-    h('a', { href: address(['cluster'], { table: name, key: keys[0] ?? null }) }, 'Where it lies'),
+    h('a', { href: address(['cluster'], { table: name, key: keys[0] ?? null }) }, 'Locate on the ring'),
   );
   const value =
     typeof now.value === 'string'
       ? valueOfText(now.value, now.type)
-      : isThere && h('p', { class: 'muted' }, 'Bytes that are no text.');
+      : isThere && h('p', { class: 'muted' }, 'Binary data.');
   const answer = section(
-    'What clients get',
+    'Read result',
     h('div', { class: 'lead' }, state(isThere ? 'good' : 'idle', words)),
     value,
     h('p', { class: 'story' }, plain(explanation.story)),

@@ -1,5 +1,5 @@
 /**
- * The tables, and what each setting of one means.
+ * The table list and each table's Settings tab.
  */
 import { ask, pathOf } from './api.js';
 import { field, h, replace, table } from './dom.js';
@@ -9,7 +9,7 @@ import { address, attempt, heading, section, tableAddress } from './ui.js';
 /** @typedef {import('./types.js').Table} Table */
 /** @typedef {import('./ui.js').View} View */
 
-/** How many tables there are before a filter is worth its place. */
+/** The list shows a filter field if there are more tables than this. */
 const MANY_TABLES = 12;
 
 /** @param {Table} definition */
@@ -29,8 +29,8 @@ function row(definition) {
     definition.api === 'dynamodb' && 'DynamoDB API',
     consistency === 'strict' && 'strict',
     sorted && 'sort keys',
-    expires && `items end after ${expires}`,
-    changes && `keeps changes for ${changes}`,
+    expires && `TTL ${expires}`,
+    changes && `change feed ${changes}`,
   ].filter(Boolean);
   // A key without the right to observe sees the names only.
   const copies = n === undefined ? '–' : `${n} · ${r} · ${w}`;
@@ -44,19 +44,19 @@ function row(definition) {
 
 /** @param {View} view */
 export function showTables({ main, signal }) {
-  const place = h('div', {}, h('p', { class: 'muted' }, 'Reading the tables…'));
+  const place = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   replace(main, heading('Tables'), place);
-  void attempt(place, 'The tables were not read', async () => {
+  void attempt(place, 'Failed to load tables', async () => {
     /** @type {{ tables: Table[] }} */
     const { tables } = await ask('v1/tables', { signal });
     if (tables.length === 0) {
-      replace(place, h('p', {}, 'There are none yet. “kinfold table set NAME” makes one.'));
+      replace(place, h('p', {}, 'No tables yet. Create one with “kinfold table set NAME”.'));
       return;
     }
     const list = h('div');
     const columns = [
       { title: 'Table' },
-      { title: 'Folded by' },
+      { title: 'Reconciler' },
       { title: 'Copies · r · w' },
       { title: 'Also', wide: true },
     ];
@@ -67,14 +67,14 @@ export function showTables({ main, signal }) {
     };
     const filter = h('input', { id: 'filter', type: 'search', autocomplete: 'off' });
     filter.addEventListener('input', () => show(filter.value.toLowerCase()));
-    replace(place, tables.length > MANY_TABLES && field('Find a table', filter), list);
+    replace(place, tables.length > MANY_TABLES && field('Filter tables', filter), list);
     show('');
   });
 }
 
 /**
- * The heading of a table's views, with the way to the others.
- * @param {string} name decoded
+ * Renders the breadcrumbs, heading and tabs that all of a table's pages share.
+ * @param {string} name the table name, not percent-encoded
  * @param {string} part
  * @param {...import('./dom.js').Child} beside
  */
@@ -99,7 +99,7 @@ export function tableHeading(name, part, ...beside) {
 }
 
 /**
- * What the API's own description says of each setting.
+ * Fetches the description of each table setting from the OpenAPI document.
  * @param {AbortSignal} signal
  * @returns {Promise<{ [setting: string]: { description?: string, default?: unknown } }>}
  */
@@ -128,9 +128,9 @@ function shown(setting, value) {
 /** @param {View} view */
 export function showSettings({ main, path, signal }) {
   const name = decodeURIComponent(path[1] ?? '');
-  const place = h('div', {}, h('p', { class: 'muted' }, 'Reading the definition…'));
+  const place = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   replace(main, tableHeading(name, 'Settings'), place);
-  void attempt(place, 'The definition was not read', async () => {
+  void attempt(place, 'Failed to load settings', async () => {
     const [definition, known] = await Promise.all([
       /** @type {Promise<Table>} */ (ask(pathOf(name), { signal })),
       meanings(signal),
@@ -145,7 +145,7 @@ export function showSettings({ main, path, signal }) {
     const columns = [
       { title: 'Setting' },
       { title: 'Value' },
-      { title: 'What it does', wide: true },
+      { title: 'Description', wide: true },
     ];
     replace(
       place,
@@ -153,7 +153,7 @@ export function showSettings({ main, path, signal }) {
         h(
           'p',
           {},
-          'Concurrent versions are folded by ',
+          'Reconciler: ',
           h(
             'a',
             { href: address(['playground', encodeURIComponent(module.reconciler)]) },
@@ -161,7 +161,7 @@ export function showSettings({ main, path, signal }) {
           ),
           ', version ',
           digest(module.digest),
-          module.pinned ? ', which this table pins.' : '.',
+          module.pinned ? ' (pinned).' : '.',
         ),
       section(
         'Settings',
@@ -169,7 +169,7 @@ export function showSettings({ main, path, signal }) {
         h(
           'p',
           { class: 'muted' },
-          'To change one: ',
+          'To change a setting, see ',
           h('code', {}, `kinfold table set ${name} --help`),
         ),
       ),

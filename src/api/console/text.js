@@ -1,16 +1,16 @@
 /**
- * Keys, values, numbers and times as people read them.
+ * Formatting and encoding of keys, values, numbers and timestamps.
  */
 import { h } from './dom.js';
 
 /** @typedef {import('./types.js').Item} Item */
 
-/** How much of a value is shown at once, in characters: more makes browsers slow to lay it out. */
+/** Longer values are truncated at first, because browsers are slow to lay them out. */
 export const MAX_SHOWN_CHARS = 20_000;
 
 /**
- * What is there and cannot be seen, or changes the order of what is around it. A joiner between
- * two emojis makes them one, and is left alone.
+ * Matches invisible characters and bidirectional controls. A zero-width joiner after an emoji is
+ * part of an emoji sequence and does not match.
  */
 const UNSEEN =
   /[\u0000-\u001f\u007f-\u00a0\u00ad\u061c\u180e\u200b\u200c\u200e\u200f\u2028-\u202f\u2060-\u206f\ufeff\ufff9-\ufffb]|(?<!\p{Extended_Pictographic}\ufe0f?)\u200d|[\ue000-\uf8ff]|^ | $/gu;
@@ -23,9 +23,9 @@ function escape(character) {
 }
 
 /**
- * Text that hides nothing.
+ * Renders text, showing invisible characters as escape sequences.
  * @param {string} text
- * @param {{ lines?: boolean }} [options] `lines`: it may have line ends and tabs
+ * @param {{ lines?: boolean }} [options] `lines` leaves newlines, tabs and spaces unescaped
  */
 export function plain(text, { lines = false } = {}) {
   const shown = h('bdi', {});
@@ -35,7 +35,7 @@ export function plain(text, { lines = false } = {}) {
     if (lines && LAYOUT.has(character)) continue;
     shown.append(
       text.slice(from, found.index),
-      h('span', { class: 'unseen', title: 'a character that cannot be seen' }, escape(character)),
+      h('span', { class: 'escaped', title: 'invisible character' }, escape(character)),
     );
     from = found.index + character.length;
   }
@@ -44,7 +44,7 @@ export function plain(text, { lines = false } = {}) {
 }
 
 /**
- * The bytes of base64.
+ * Decodes base64.
  * @param {string} text
  */
 export function bytesOf(text) {
@@ -52,7 +52,7 @@ export function bytesOf(text) {
 }
 
 /**
- * The text that these bytes are, or null.
+ * Decodes UTF-8. Returns null if the bytes are invalid.
  * @param {Uint8Array} bytes
  */
 export function utf8(bytes) {
@@ -69,7 +69,8 @@ export function hex(bytes) {
 }
 
 /**
- * A key as a segment of a path: this page keeps keys in this form, since they may be any bytes.
+ * Percent-encodes a key as a path segment. The console passes keys around in this form because they
+ * can contain arbitrary bytes.
  * @param {string | Uint8Array} key
  */
 export function segment(key) {
@@ -95,7 +96,7 @@ function bytesOfSegment(segment) {
 }
 
 /**
- * A key in JSON, as the API writes it there.
+ * Returns the JSON field for a key, using the `_base64` variant if the key is not UTF-8.
  * @param {string} name `partition_key` or `sort_key`
  * @param {string} segment
  */
@@ -107,9 +108,9 @@ export function keyInJson(name, segment) {
 }
 
 /**
- * The keys of an item from a list.
+ * Returns an item's partition key and, if it has one, its sort key.
  * @param {Item} item
- * @returns {string[]} segments
+ * @returns {string[]} percent-encoded path segments
  */
 export function keysOf(item) {
   const keys = [];
@@ -123,19 +124,19 @@ export function keysOf(item) {
 }
 
 /**
- * A key to look at.
+ * Renders a percent-encoded key as text, or as hex if it is not UTF-8.
  * @param {string} segment
  */
 export function key(segment) {
   const bytes = bytesOfSegment(segment);
   const text = utf8(bytes);
-  if (text === '') return h('span', { class: 'unseen' }, 'empty');
+  if (text === '') return h('span', { class: 'escaped' }, 'empty');
   if (text !== null) return plain(text);
-  return h('span', { class: 'unseen', title: 'these bytes are no text' }, hex(bytes));
+  return h('span', { class: 'escaped', title: 'binary key' }, hex(bytes));
 }
 
 /**
- * A key as text, for a title or a label.
+ * Formats a percent-encoded key as a string for a title or label.
  * @param {string} segment
  */
 export function keyText(segment) {
@@ -186,7 +187,7 @@ function distance(ms) {
 }
 
 /**
- * A point in time, in the reader's own zone; what the server said is in its title.
+ * Renders a timestamp in the local time zone, with the original in a tooltip.
  * @param {string | null | undefined} said RFC 3339
  * @param {{ precise?: boolean, distance?: boolean }} [options]
  */

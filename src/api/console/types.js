@@ -1,6 +1,6 @@
 /**
- * What the API answers, as far as this page reads it. Nothing here runs, and no browser asks for
- * it: the type checker does.
+ * Types for the parts of API responses that the console uses. Only the type checker reads this
+ * file; browsers never load it.
  *
  * @typedef {{
  *   node: string, address: string, release?: string, status: string, up: boolean, zone?: string,
@@ -25,7 +25,7 @@
  * @typedef {{
  *   table: string, position: string, partition: number,
  *   preference_list: { node: string, address: string, up: boolean, primary: boolean }[],
- * }} Place
+ * }} Placement
  *
  * @typedef {{
  *   name: string, n?: number, r?: number | string, w?: number | string, reconciler?: string | null,
@@ -69,7 +69,7 @@
  *   leader?: string | null, version?: number, etag?: string,
  * }} Explanation
  *
- * A sibling as `?siblings=true` gives it; null is a deletion.
+ * A sibling as returned by `?siblings=true`. A null value is a tombstone.
  * @typedef {{
  *   value: string | null, content_type: string, written_at: string, dot: string, expires?: string,
  * }} StoredSibling
@@ -113,15 +113,15 @@
  * @typedef {{
  *   outcome: string, value?: unknown, value_base64?: boolean, content_type?: string,
  *   size_bytes?: number, cut?: boolean, reason?: string,
- * }} Got
+ * }} ReadResult
  *
  * @typedef {{
  *   verdict: string, key: string, sort_key?: string, path: string, sibling_count: number,
- *   siblings: (Got & { node?: string, written_at?: string, deleted?: boolean })[],
- *   present: Got, candidate: Got,
+ *   siblings: (ReadResult & { node?: string, written_at?: string, deleted?: boolean })[],
+ *   present: ReadResult, candidate: ReadResult,
  * }} Example
  *
- * @typedef {{ p50: number, p99: number, max: number }} Spread
+ * @typedef {{ p50: number, p99: number, max: number }} Percentiles
  *
  * @typedef {{
  *   table: string, present?: { name: string, digest: string } | null, candidate: ModuleVersion,
@@ -129,8 +129,8 @@
  *   different: number, failed: number, unresolved: number, unreadable: number,
  *   newly_folded?: number, complete: boolean, stopped: string | null, elapsed_ms?: number,
  *   failures?: { reason: string, count: number }[], notes?: string[],
- *   costs?: { present: { calls: number, fuel: Spread, time_us: Spread } | null,
- *     candidate: { calls: number, fuel: Spread, time_us: Spread } | null },
+ *   costs?: { present: { calls: number, fuel: Percentiles, time_us: Percentiles } | null,
+ *     candidate: { calls: number, fuel: Percentiles, time_us: Percentiles } | null },
  *   differences?: Example[], failed_examples?: Example[], unresolved_examples?: Example[],
  *   unreadable_examples?: Example[], printed?: { key: string, path: string, text: string }[],
  * }} DryRun

@@ -1,5 +1,5 @@
 /**
- * What all views are made of: problems, dialogs, and asking again while somebody looks.
+ * Building blocks shared by all views: URLs, error messages, dialogs and polling.
  */
 import { access, isCancelled, nodes, Problem } from './api.js';
 import { announce, field, h, replace, state } from './dom.js';
@@ -7,18 +7,18 @@ import { announce, field, h, replace, state } from './dom.js';
 /** @typedef {import('./dom.js').Child} Child */
 
 /**
- * A view in the making.
+ * The context that the router passes to a view.
  * @typedef {{
  *   main: HTMLElement, path: string[], query: URLSearchParams, signal: AbortSignal,
- * }} View `signal` ends when the reader goes elsewhere
+ * }} View `signal` is aborted when the user navigates away
  */
 
-/** Something that the reader typed will not do. */
+/** Invalid user input. */
 export class Mistake extends Error {}
 
 /**
- * An address in this page.
- * @param {string[]} path segments, encoded already
+ * Builds the URL fragment for a console route.
+ * @param {string[]} path percent-encoded path segments
  * @param {{ [name: string]: string | null | undefined }} [query]
  */
 export function address(path, query = {}) {
@@ -39,7 +39,7 @@ export const itemAddress = (table, keys) =>
   address(['tables', encodeURIComponent(table), 'items', ...keys]);
 
 /**
- * The heading of a view, where the focus goes when it opens.
+ * Creates a view's main heading, which receives the focus after navigation.
  * @param {Child} text
  * @param {...Child} beside
  */
@@ -48,7 +48,7 @@ export function heading(text, ...beside) {
 }
 
 /**
- * A part of a view with its own heading.
+ * Creates a section with a heading.
  * @param {string} title
  * @param {...Child} children
  */
@@ -58,21 +58,21 @@ export function section(title, ...children) {
 }
 
 /**
- * A failure: what failed, why, and what to do.
+ * Renders an error with its cause and a suggested remedy.
  * @param {unknown} error
- * @param {string} what what was being done, like `The table was not read`
+ * @param {string} what names the failed action, such as `Failed to load tables`
  * @param {() => void} [again]
  */
 export function failure(error, what, again) {
   const problem = error instanceof Problem ? error : null;
   if (problem?.wantsKey && !access.key) {
-    // Nothing went wrong yet.
+    // The user has not entered a key yet, so show a prompt instead of an error.
     return h(
       'div',
-      { class: 'problem calm', role: 'alert' },
-      h('p', { class: 'what' }, 'This cluster asks for a key'),
-      h('p', {}, 'Whoever runs it makes one with ', h('code', {}, 'kinfold access create'), '.'),
-      h('button', { class: 'primary', onclick: askForKey }, 'Show a key…'),
+      { class: 'problem info', role: 'alert' },
+      h('p', { class: 'title' }, 'Authentication required'),
+      h('p', {}, 'An administrator can create an access key with ', h('code', {}, 'kinfold access create'), '.'),
+      h('button', { class: 'primary', onclick: askForKey }, 'Enter access key…'),
     );
   }
   const isOurs = !problem && !(error instanceof Mistake);
@@ -81,7 +81,7 @@ export function failure(error, what, again) {
   const box = h(
     'div',
     { class: 'problem', role: 'alert' },
-    h('p', { class: 'what' }, state('bad', what)),
+    h('p', { class: 'title' }, state('bad', what)),
     h('p', { class: 'detail' }, isOurs ? String(error) : /** @type {Error} */ (error).message),
     problem?.advice && h('p', {}, problem.advice),
   );
@@ -89,13 +89,13 @@ export function failure(error, what, again) {
     const links = others.map(({ node, url }) => h('li', {}, h('a', { href: url }, `Node ${node}`)));
     box.append(h('ul', { class: 'inline', 'aria-label': 'Other nodes' }, ...links));
   }
-  if (problem?.wantsKey) box.append(h('button', { onclick: askForKey }, 'Show a key…'));
-  else if (again) box.append(h('button', { onclick: again }, 'Try again'));
+  if (problem?.wantsKey) box.append(h('button', { onclick: askForKey }, 'Enter access key…'));
+  else if (again) box.append(h('button', { onclick: again }, 'Retry'));
   return box;
 }
 
 /**
- * Does something that may fail, and shows that in this place if it does.
+ * Runs a task. If it fails, shows the error and a retry button in `container`.
  * @param {Element} place
  * @param {string} what
  * @param {() => Promise<unknown>} work
@@ -116,7 +116,7 @@ export async function attempt(place, what, work) {
 /**
  * @param {number} ms
  * @param {AbortSignal} signal
- * @returns {Promise<void>} at once when the signal ends
+ * @returns {Promise<void>} resolves early if the signal is aborted
  */
 export function wait(ms, signal) {
   return new Promise((resolve) => {
@@ -132,7 +132,7 @@ export function wait(ms, signal) {
 }
 
 /**
- * Waits until somebody may look at the page.
+ * Waits until the tab is visible or the signal is aborted.
  * @param {AbortSignal} signal
  * @returns {Promise<void>}
  */
@@ -151,7 +151,7 @@ export function untilSeen(signal) {
 }
 
 /**
- * Whether it is of no use to ask again: the node understood, and refuses.
+ * Returns whether an error is not worth retrying: any 4xx status except 429.
  * @param {unknown} error
  */
 export function isFinal(error) {
@@ -161,11 +161,10 @@ export function isFinal(error) {
 }
 
 /**
- * Does this again and again while the view is there and the page is seen.
+ * Runs a task periodically until the signal is aborted, pausing while the tab is hidden.
  * @param {AbortSignal} signal
  * @param {number} everyMs
- * @param {() => Promise<boolean>} work deals with its own failures; false if it is of no use to
- *   go on
+ * @param {() => Promise<boolean>} work handles its own errors, and returns false to stop polling
  */
 export async function repeat(signal, everyMs, work) {
   while (!signal.aborted) {
@@ -176,7 +175,7 @@ export async function repeat(signal, everyMs, work) {
 }
 
 /**
- * A dialog. The browser keeps the focus in it, closes it on Escape, and gives the focus back.
+ * Opens a modal dialog. The browser traps the focus, closes it on Escape and restores the focus.
  * @param {string} title
  * @param {(close: () => void) => Child[]} fill
  * @param {() => void} [onclose]
@@ -193,7 +192,7 @@ export function dialog(title, fill, onclose) {
     window.removeEventListener('hashchange', leave);
     element.remove();
     onclose?.();
-    // What opened it may be gone by now.
+    // The element that opened the dialog may have been removed.
     const isLost = !document.activeElement || document.activeElement === document.body;
     if (isLost) document.querySelector('h1')?.focus({ preventScroll: true });
   });
@@ -204,13 +203,13 @@ export function dialog(title, fill, onclose) {
 }
 
 /**
- * Asks before something is done, and shows what came of it if it failed. Where the node finds that
- * it would do harm, it asks once more.
+ * Opens a dialog that runs an action on submit and shows any error. If the node responds with
+ * `needs_confirm`, the dialog asks for a second confirmation.
  * @param {{
  *   title: string, words: Child[], verb: string, what: string | (() => string), isDanger?: boolean,
  *   act: (signal: AbortSignal, isConfirmed: boolean) => Promise<unknown>,
  *   explain?: (problem: Problem) => Child[],
- * }} plan `what` says that it failed, `explain` shows the harm
+ * }} options `explain` renders the impact that a `needs_confirm` error reports
  */
 export function confirm({ title, words, verb, what, isDanger = false, act, explain }) {
   const controller = new AbortController();
@@ -223,7 +222,7 @@ export function confirm({ title, words, verb, what, isDanger = false, act, expla
       const go = h('button', { type: 'submit', class: isDanger ? 'danger' : 'primary' }, verb);
       const askAgain = (/** @type {boolean} */ isHarm) => {
         isConfirmed = isHarm;
-        go.textContent = isHarm ? `${verb} all the same` : verb;
+        go.textContent = isHarm ? `${verb} anyway` : verb;
         go.className = isHarm || isDanger ? 'danger' : 'primary';
       };
       const submit = async (/** @type {Event} */ event) => {
@@ -254,21 +253,21 @@ export function confirm({ title, words, verb, what, isDanger = false, act, expla
         go,
         h('button', { type: 'button', onclick: close }, 'Cancel'),
       );
-      // What is filled in now may do another harm.
+      // Changed input may have a different impact, so it must be confirmed again.
       const reset = () => askAgain(false);
       return [h('form', { onsubmit: submit, oninput: reset }, ...words, outcome, buttons)];
     },
     () => {
       controller.abort();
       if (!isWorking) return;
-      // It may have been done before it was stopped: the view shows what came of it.
-      announce('Stopped. It may be done all the same.');
+      // The request may have completed before it was aborted, so reload the view.
+      announce('Cancelled. The request may still have taken effect.');
       window.dispatchEvent(new Event('hashchange'));
     },
   );
 }
 
-/** Asks for the key that requests are to carry. */
+/** Opens the dialog for setting or clearing the access key. */
 export function askForKey() {
   dialog('Access key', (close) => {
     const input = h('input', {
@@ -281,7 +280,7 @@ export function askForKey() {
     const use = (/** @type {string} */ key) => {
       access.key = key;
       close();
-      announce(key ? 'The key is used from now on.' : 'The key is forgotten.');
+      announce(key ? 'Access key saved.' : 'Access key cleared.');
       window.dispatchEvent(new Event('hashchange'));
       window.dispatchEvent(new Event('keychange'));
     };
@@ -289,7 +288,7 @@ export function askForKey() {
       event.preventDefault();
       if (input.value.trim()) use(input.value.trim());
     };
-    const hint = 'Stays in this tab, and is forgotten when you close it. It is sent to this node.';
+    const hint = 'The key is sent only to this node and is cleared when you close the tab.';
     return [
       h(
         'form',
@@ -298,8 +297,8 @@ export function askForKey() {
         h(
           'div',
           { class: 'buttons' },
-          h('button', { type: 'submit', class: 'primary' }, 'Use this key'),
-          access.key && h('button', { type: 'button', onclick: () => use('') }, 'Forget the key'),
+          h('button', { type: 'submit', class: 'primary' }, 'Use key'),
+          access.key && h('button', { type: 'button', onclick: () => use('') }, 'Clear key'),
           h('button', { type: 'button', onclick: close }, 'Cancel'),
         ),
       ),

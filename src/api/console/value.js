@@ -1,5 +1,5 @@
 /**
- * Values, whatever they are: JSON, text or bytes, and never markup.
+ * Renders item values as JSON, text or hex. Values are never interpreted as HTML.
  */
 import { h, replace } from './dom.js';
 import { compact, indent, isJson } from './json.js';
@@ -8,26 +8,26 @@ import { bytes, bytesOf, hex, MAX_SHOWN_CHARS, plain, utf8 } from './text.js';
 /** @typedef {import('./types.js').Item} Item */
 /** @typedef {import('./types.js').Version} Version */
 
-/** How much of a value a list shows, in characters: a line or two. */
+/** The maximum length of a value preview in a list. */
 const PREVIEW_CHARS = 160;
-/** How many bytes of what is no text are shown. */
+/** The maximum number of bytes in the hex dump of a binary value. */
 const MAX_SHOWN_BYTES = 1024;
 
 /**
- * A text in a box of its own; what is long, cut, with a way to the rest.
+ * Renders preformatted text. Long text is truncated, with a button to expand it.
  * @param {string} text
  */
 function block(text) {
   const box = h('pre', { tabindex: '0', class: 'value' });
   if (text.length <= MAX_SHOWN_CHARS) {
     box.append(
-      text === '' ? h('span', { class: 'muted' }, 'no bytes') : plain(text, { lines: true }),
+      text === '' ? h('span', { class: 'muted' }, 'empty') : plain(text, { lines: true }),
     );
     return box;
   }
   const place = h('div', {}, box);
   box.append(plain(text.slice(0, MAX_SHOWN_CHARS), { lines: true }), '…');
-  const more = h('button', {}, `Show all of it (${bytes(new Blob([text]).size)})`);
+  const more = h('button', {}, `Show all (${bytes(new Blob([text]).size)})`);
   more.addEventListener('click', () => {
     replace(box, plain(text, { lines: true }));
     more.remove();
@@ -38,7 +38,7 @@ function block(text) {
 }
 
 /**
- * A value from its bytes.
+ * Renders bytes as text if they are valid UTF-8, and as hex otherwise.
  * @param {Uint8Array} value
  * @param {string | null | undefined} type
  */
@@ -49,7 +49,7 @@ export function valueOfBytes(value, type) {
     return h(
       'div',
       {},
-      h('p', { class: 'muted' }, `${bytes(value.length)} that are no text:`),
+      h('p', { class: 'muted' }, `Binary data (${bytes(value.length)}):`),
       h('pre', { tabindex: '0', class: 'value' }, hex(value.subarray(0, MAX_SHOWN_BYTES)) + cut),
     );
   }
@@ -75,8 +75,8 @@ function indented(text) {
 }
 
 /**
- * A value from JSON in which it is JSON, or base64.
- * @param {{ value?: unknown, value_base64?: boolean, content_type?: string | null }} got
+ * Renders a value that an API response embeds as JSON or base64.
+ * @param {{ value?: unknown, value_base64?: boolean, content_type?: string | null }} result
  */
 export function valueInJson({ value, value_base64: isBase64, content_type: type }) {
   if (isBase64 && typeof value === 'string') return valueOfBytes(bytesOf(value), type);
@@ -85,7 +85,7 @@ export function valueInJson({ value, value_base64: isBase64, content_type: type 
 }
 
 /**
- * The beginning of a value, for a list.
+ * Renders a short preview of a value for a list.
  * @param {Item | Version} item
  */
 export function preview(item) {

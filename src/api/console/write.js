@@ -1,6 +1,6 @@
 /**
- * Writes, each after a look at what it will do. A write has a name, so that sending it again after
- * an answer got lost does not do it twice.
+ * Dialogs that modify items. Puts, operations and transactions carry an idempotency key, so a retry
+ * after a lost response is not applied twice.
  */
 import { ask, isOutOfReach, pathOf, Problem, send, tell } from './api.js';
 import { announce, field, h } from './dom.js';
@@ -10,7 +10,7 @@ import { confirm, itemAddress, Mistake } from './ui.js';
 
 /** @typedef {import('./types.js').Table} Table */
 
-/** Operations of the built-in data types, as examples. */
+/** An example operation for each built-in data type. */
 const EXAMPLES = /** @type {{ [name: string]: string }} */ ({
   'or-cart': '{"add": "apple", "quantity": 2}',
   'pn-counter': '{"add": 1}',
@@ -20,26 +20,26 @@ const EXAMPLES = /** @type {{ [name: string]: string }} */ ({
   list: '{"insert": "milk"}',
 });
 
-/** A name that no other write has. */
+/** Generates a random 128-bit idempotency key. */
 function newName() {
   const bytes = crypto.getRandomValues(new Uint8Array(16));
   return Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join('');
 }
 
-/** Names a write for as long as it stays the same. */
+/** Issues idempotency keys, reusing the last key while the request is unchanged. */
 class Names {
-  #of = '';
-  #name = newName();
+  #lastRequest = '';
+  #key = newName();
 
   /** @param {string} write */
   for(write) {
-    if (write !== this.#of) this.#name = newName();
-    this.#of = write;
-    return this.#name;
+    if (write !== this.#lastRequest) this.#key = newName();
+    this.#lastRequest = write;
+    return this.#key;
   }
 }
 
-/** Has the view read again what it shows. */
+/** Reloads the current view. */
 function reload() {
   window.dispatchEvent(new Event('hashchange'));
 }
@@ -49,13 +49,13 @@ function checkJson(text) {
   try {
     parse(text);
   } catch (error) {
-    throw new Mistake(`This is no JSON: ${error instanceof Error ? error.message : error}`);
+    throw new Mistake(`Invalid JSON: ${error instanceof Error ? error.message : error}`);
   }
 }
 
 /**
- * What must be so for a write to a strict table: the item is still the one with this tag, or with
- * null there is none. Undefined in eventual tables.
+ * The precondition for a write to a strict table: the item's ETag, or null if the item must not
+ * exist. Undefined for eventual tables.
  * @typedef {string | null | undefined} Tag
  */
 
@@ -73,16 +73,16 @@ function condition(tag) {
 /**
  * @typedef {{
  *   table: string, keys: string[], value: string, type: string, expires: string,
- *   context: string | null, tag?: Tag, name: string,
+ *   context: string | null, tag?: Tag, idempotencyKey: string,
  * }} Put
  */
 
 /**
- * Stores a value. What a browser cannot say in a path goes into a batch of one.
+ * Writes a value, using a batch request if the key cannot appear in a URL.
  * @param {Put} put
  * @param {AbortSignal} signal
  */
-async function store({ table, keys, value, type, expires, context, tag, name }, signal) {
+async function store({ table, keys, value, type, expires, context, tag, idempotencyKey: name }, signal) {
   if (isOutOfReach(keys)) {
     const json = isJson(type);
     const request = {
@@ -95,7 +95,7 @@ async function store({ table, keys, value, type, expires, context, tag, name }, 
       content_type: type,
       idempotency_key: name,
     };
-    // The value goes in as it was typed: to parse it would round its numbers.
+    // Splice in the value as text, because parsing it would round long numbers.
     const text = JSON.stringify(request).slice(0, -1);
     const body = `{"requests":[{"put":${text},"value":${json ? value : JSON.stringify(value)}}}]}`;
     const headers = { 'Content-Type': 'application/json' };
@@ -117,19 +117,19 @@ async function store({ table, keys, value, type, expires, context, tag, name }, 
 }
 
 /**
- * What the fields begin with. A value of null is bytes that are no text, and cannot be changed
- * here, only replaced.
+ * The initial contents of the edit form. A null value means binary data, which can be replaced but
+ * not edited.
  * @typedef {{ value?: string | null, type?: string, expires?: string }} Start
  */
 
 /**
- * The fields of a value.
+ * Creates the value, content type and TTL fields, and a function that reads them.
  * @param {Start} start
  */
 function valueFields({ value = '', type = 'application/json', expires = '' }) {
   const text = h('textarea', { id: 'w-value', rows: '10', spellcheck: 'false' });
   text.value = value ?? '';
-  // Browsers make all line ends the same: what nobody touched is sent as it came.
+  // Browsers normalize line endings in a textarea, so send the original value if it is unedited.
   const untouched = text.value;
   const hasLongEnds = value?.includes('\r\n') ?? false;
   const written = () => {
@@ -143,15 +143,15 @@ function valueFields({ value = '', type = 'application/json', expires = '' }) {
     autocomplete: 'off',
     placeholder: '30d',
   });
-  const hint = 'Like 30d, 2027-01-31T12:00:00Z or never. Empty: as the table says.';
+  const hint = 'For example 30d, 2027-01-31T12:00:00Z or never. Leave empty for the table’s default.';
   const elements = [
     field(
       'Value',
       text,
-      value === null && 'There are bytes now that are no text. What you write replaces them.',
+      value === null && 'The current value is binary. Saving will replace it.',
     ),
     field('Content type', kind),
-    field('Ends after', end, hint),
+    field('TTL or expiry time', end, hint),
   ];
   const read = () => {
     if (isJson(kind.value)) checkJson(text.value);
@@ -161,7 +161,7 @@ function valueFields({ value = '', type = 'application/json', expires = '' }) {
 }
 
 /**
- * Whether clients of a table send operations and not values.
+ * Returns whether the table's reconciler is a data type, which is updated through operations.
  * @param {Table} definition
  * @param {AbortSignal} signal
  */
@@ -178,8 +178,8 @@ export async function takesOperations({ reconciler }, signal) {
 function operationField(reconciler) {
   const text = h('textarea', { id: 'w-operation', rows: '4', spellcheck: 'false' });
   text.value = EXAMPLES[reconciler] ?? '';
-  const hint = 'JSON. If the module does not know it, it says what it takes.';
-  return { text, element: field(`Operation of ${reconciler}`, text, hint) };
+  const hint = 'Enter JSON. If the operation is unknown, the error describes the supported ones.';
+  return { text, element: field(`Operation (${reconciler})`, text, hint) };
 }
 
 /**
@@ -191,15 +191,15 @@ function operationField(reconciler) {
  */
 async function carryOut(table, keys, operation, name, signal) {
   checkJson(operation);
-  if (isOutOfReach(keys)) throw new Mistake('Browsers cannot ask for this key. “kinfold op” can.');
+  if (isOutOfReach(keys)) throw new Mistake('Browsers cannot use this key in a URL. Use “kinfold op” instead.');
   const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': name };
   const path = `${pathOf(table, keys)}/operations`;
   await send(path, { method: 'POST', headers, body: operation, signal });
-  announce('The operation is carried out.');
+  announce('Operation applied.');
 }
 
 /**
- * Writes an item that may not be there yet.
+ * Opens the dialog for creating an item.
  * @param {Table} definition
  * @param {boolean} isDataType
  */
@@ -211,19 +211,19 @@ export function writeAnew({ name, sort_keys: isSorted, reconciler, consistency }
   const operation = operationField(reconciler ?? '');
   const isStrict = consistency === 'strict';
   const beside = isStrict
-    ? 'If the item is there already, nothing is written. To replace it, open it and change it there.'
-    : 'If the item is there already, this becomes a concurrent version beside what it has. To replace it, open it and change it there.';
+    ? 'The write fails if the item already exists. To replace an item, open it and choose Edit.'
+    : 'If the item already exists, this value becomes a sibling. To replace an item, open it and choose Edit.';
   confirm({
-    title: `Write an item of ${name}`,
+    title: `Create item in ${name}`,
     words: [
       field(isSorted ? 'Partition key' : 'Key', partition),
       isSorted && field('Sort key', sort),
       ...(isDataType ? [operation.element] : [...elements, h('p', {}, beside)]),
     ],
-    verb: 'Write',
-    what: 'The item was not written',
+    verb: 'Save',
+    what: 'Failed to save the item',
     act: async (signal) => {
-      if (!partition.value) throw new Mistake('The item needs a key.');
+      if (!partition.value) throw new Mistake('Enter an item key.');
       const keys = [segment(partition.value)];
       if (isSorted) keys.push(segment(sort.value));
       if (isDataType) {
@@ -233,8 +233,8 @@ export function writeAnew({ name, sort_keys: isSorted, reconciler, consistency }
         const said = read();
         const write = names.for(JSON.stringify([keys, said]));
         const tag = isStrict ? { tag: null } : {};
-        await store({ table: name, keys, ...said, ...tag, context: null, name: write }, signal);
-        announce('The item is written.');
+        await store({ table: name, keys, ...said, ...tag, context: null, idempotencyKey: write }, signal);
+        announce('Item saved.');
       }
       location.hash = itemAddress(name, keys);
     },
@@ -242,7 +242,7 @@ export function writeAnew({ name, sort_keys: isSorted, reconciler, consistency }
 }
 
 /**
- * Replaces all versions that the reader has seen.
+ * Opens the dialog for editing an item. Saving replaces the siblings that the user has seen.
  * @param {string} table
  * @param {string[]} keys
  * @param {Start & { context: string | null, versions: number, tag?: Tag }} seen
@@ -250,28 +250,28 @@ export function writeAnew({ name, sort_keys: isSorted, reconciler, consistency }
 export function writeOver(table, keys, seen) {
   const names = new Names();
   const { elements, read } = valueFields(seen);
-  const replaced = seen.versions === 1 ? 'the version' : `the ${counted(seen.versions, 'version')}`;
+  const replaced = seen.versions === 1 ? 'the value' : `the ${counted(seen.versions, 'sibling')}`;
   const { tag } = seen;
   const concurrent =
     seen.context && seen.versions > 0
-      ? `Replaces ${replaced} that you see. What somebody else writes meanwhile stays beside it.`
-      : 'There is no version to replace.';
-  const conditional = 'If somebody else writes it before you do, nothing is written.';
+      ? `Replaces ${replaced} shown. Concurrent writes are kept as siblings.`
+      : 'There is no existing value to replace.';
+  const conditional = 'The write fails if another client changes the item first.';
   confirm({
-    title: 'Change this item',
+    title: 'Edit item',
     words: [
       ...elements,
       h('p', {}, tag === undefined ? concurrent : conditional),
     ],
-    verb: 'Write',
-    what: 'The item was not written',
+    verb: 'Save',
+    what: 'Failed to save the item',
     act: async (signal) => {
       const said = read();
       const name = names.for(JSON.stringify(said));
       const condition = tag === undefined ? {} : { tag };
       const context = tag === undefined ? seen.context : null;
-      await store({ table, keys, ...said, ...condition, context, name }, signal);
-      announce('The item is written.');
+      await store({ table, keys, ...said, ...condition, context, idempotencyKey: name }, signal);
+      announce('Item saved.');
       reload();
     },
   });
@@ -291,19 +291,19 @@ export function remove(table, keys, context, tag) {
         'p',
         {},
         key(keys.at(-1) ?? ''),
-        ` of ${table} is deleted for all clients. There is no way back.`,
+        ` will be deleted from ${table}. This cannot be undone.`,
       ),
       h(
         'p',
         { class: 'muted' },
         tag === undefined
-          ? 'A version that you have not seen stays.'
-          : 'If somebody has changed it since you read it, it stays.',
+          ? 'Concurrent writes are not deleted.'
+          : 'The delete fails if the item has changed since you loaded it.',
       ),
     ],
     verb: 'Delete',
     isDanger: true,
-    what: 'The item was not deleted',
+    what: 'Failed to delete the item',
     act: async (signal) => {
       if (isOutOfReach(keys)) {
         const request = {
@@ -321,14 +321,14 @@ export function remove(table, keys, context, tag) {
         });
         await send(pathOf(table, keys), { method: 'DELETE', headers, signal });
       }
-      announce('The item is deleted.');
+      announce('Item deleted.');
       reload();
     },
   });
 }
 
 /**
- * Sends an operation of a data type.
+ * Opens the dialog for applying a data type operation.
  * @param {string} table
  * @param {string[]} keys
  * @param {string} reconciler
@@ -337,10 +337,10 @@ export function operate(table, keys, reconciler) {
   const names = new Names();
   const { text, element } = operationField(reconciler);
   confirm({
-    title: 'Send an operation',
+    title: 'Apply operation',
     words: [element],
-    verb: 'Send',
-    what: 'The operation was not carried out',
+    verb: 'Apply',
+    what: 'Operation failed',
     act: async (signal) => {
       await carryOut(table, keys, text.value, names.for(text.value), signal);
       reload();
@@ -349,8 +349,8 @@ export function operate(table, keys, reconciler) {
 }
 
 /**
- * Sends writes to strict tables that happen together, or not at all.
- * @param {Table} definition the table of the example
+ * Opens the dialog for running a transaction on strict tables.
+ * @param {Table} definition the table used in the prefilled example
  */
 export function transact({ name: table, sort_keys: isSorted }) {
   const names = new Names();
@@ -365,22 +365,22 @@ export function transact({ name: table, sort_keys: isSorted }) {
   ];
   const text = h('textarea', { id: 'w-requests', rows: '10', spellcheck: 'false' });
   text.value = `[\n${example.map((request) => `  ${JSON.stringify(request)}`).join(',\n')}\n]`;
-  const hint = 'Up to 100 of put, delete, operation and check, in any strict tables.';
+  const hint = 'Up to 100 put, delete, operation or check requests, across any strict tables.';
   confirm({
-    title: 'Send a transaction',
+    title: 'Run transaction',
     words: [field('Requests', text, hint)],
-    verb: 'Send',
-    what: 'The transaction was not carried out',
+    verb: 'Run',
+    what: 'Transaction failed',
     act: async (signal) => {
       checkJson(text.value);
       const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': names.for(text.value) };
-      // The requests go in as they were typed: to parse them would round their numbers.
+      // Splice in the requests as text, because parsing them would round long numbers.
       const body = `{"requests":${text.value}}`;
       try {
         await ask('v1/transaction', { method: 'POST', headers, body, signal });
       } catch (error) {
         if (!(error instanceof Problem) || error.code !== 'transaction_refused') throw error;
-        // The same may succeed once the items are others, so it is a new one then.
+        // A rejected transaction may succeed after the items change, so retry with a new key.
         names.for('');
         const answers = /** @type {{ code: string, detail: string }[]} */ (error.document.answers);
         const reasons = answers.flatMap(({ code, detail }, at) =>
@@ -388,7 +388,7 @@ export function transact({ name: table, sort_keys: isSorted }) {
         );
         throw new Mistake(`Nothing was changed. ${reasons.join(' ')}`);
       }
-      announce('The transaction is done.');
+      announce('Transaction committed.');
       reload();
     },
   });
