@@ -14,13 +14,13 @@ usage() {
 }
 
 binary=
-speaker=
+host_binary=
 output=
 while (($#)); do
     [[ ${2:-} ]] || usage
     case $1 in
         --binary) binary=$(realpath -- "$2") ;;
-        --host-binary) speaker=$(realpath -- "$2") ;;
+        --host-binary) host_binary=$(realpath -- "$2") ;;
         --output) output=$(realpath -m -- "$2") ;;
         *) usage ;;
     esac
@@ -39,10 +39,10 @@ trap 'rm -rf "$root"' EXIT
 chmod 755 "$root"
 umask 022
 
-put() { install -D --mode="$1" -- "${@:2}"; }
+install_file() { install -D --mode="$1" -- "${@:2}"; }
 
 # The binary, man pages and shell completions.
-put 755 "$binary" "$root/usr/bin/kinfold"
+install_file 755 "$binary" "$root/usr/bin/kinfold"
 kinfold=$root/usr/bin/kinfold
 case $(LC_ALL=C readelf --file-header "$kinfold" | sed -n 's/^ *Machine: *//p') in
     *X86-64*) arch=amd64 ;;
@@ -51,50 +51,50 @@ case $(LC_ALL=C readelf --file-header "$kinfold" | sed -n 's/^ *Machine: *//p') 
 esac
 # Cross-compiled binaries are already stripped.
 [[ $arch != "$(dpkg --print-architecture)" ]] || strip --remove-section=.comment --remove-section=.note "$kinfold"
-speaker=${speaker:-$kinfold}
-version=$("$speaker" --version)
+host_binary=${host_binary:-$kinfold}
+version=$("$host_binary" --version)
 version=${version#kinfold }
-"$speaker" man "$root/usr/share/man/man1"
+"$host_binary" man "$root/usr/share/man/man1"
 gzip --best --no-name "$root"/usr/share/man/man1/*
-completions() { install_file 644 <("$speaker" completions "$1") "$root/usr/share/$2"; }
+completions() { install_file 644 <("$host_binary" completions "$1") "$root/usr/share/$2"; }
 completions bash bash-completion/completions/kinfold
 completions zsh zsh/vendor-completions/_kinfold
 completions fish fish/vendor_completions.d/kinfold.fish
 
 # Configuration, systemd units and documentation.
-put 644 deploy/debian/kinfold.toml "$root/etc/kinfold/kinfold.toml"
+install_file 644 deploy/debian/kinfold.toml "$root/etc/kinfold/kinfold.toml"
 for unit in deploy/systemd/*; do
-    put 644 "$unit" "$root/usr/lib/systemd/system/${unit##*/}"
+    install_file 644 "$unit" "$root/usr/lib/systemd/system/${unit##*/}"
 done
 doc=$root/usr/share/doc/kinfold
 # Keep the "none-stated" notice until Cargo.toml specifies a licence.
 license=$(sed -n '/^\[workspace.package\]/,/^\[/s/^license = "\(.*\)"$/\1/p' Cargo.toml)
 if [[ $license = LicenseRef-not-chosen ]]; then
-    put 644 deploy/debian/copyright "$doc/copyright"
+    install_file 644 deploy/debian/copyright "$doc/copyright"
 else
-    put 644 <(sed "s/^License: none-stated$/License: $license/; /^ The sources do not state/d" deploy/debian/copyright) \
+    install_file 644 <(sed "s/^License: none-stated$/License: $license/; /^ The sources do not state/d" deploy/debian/copyright) \
         "$doc/copyright"
 fi
 install --mode=644 docs/* "$doc"
-newest=$(sed -n '1s/.*(\(.*\)).*/\1/p' deploy/debian/changelog)
-if [[ $newest != "$version" ]]; then
-    echo "deploy/debian/changelog is at $newest, but the binary is $version: add a changelog entry" >&2
+changelog_version=$(sed -n '1s/.*(\(.*\)).*/\1/p' deploy/debian/changelog)
+if [[ $changelog_version != "$version" ]]; then
+    echo "deploy/debian/changelog is at $changelog_version, but the binary is $version: add a changelog entry" >&2
     exit 1
 fi
 gzip --best --no-name <deploy/debian/changelog >"$doc/changelog.gz"
 
 # Derive the dependencies and their minimum versions from the binary's versioned symbols.
-needed=$(readelf --dynamic --version-info --wide "$kinfold")
-oldest() { grep -o "${1}_[0-9.]*" <<<"$needed" | sed 's/.*_//' | sort --version-sort | tail -n 1; }
-others=$(sed -n 's/.*(NEEDED).*\[\(.*\)\]/\1/p' <<<"$needed" |
+dynamic_info=$(readelf --dynamic --version-info --wide "$kinfold")
+min_version() { grep -o "${1}_[0-9.]*" <<<"$dynamic_info" | sed 's/.*_//' | sort --version-sort | tail -n 1; }
+unknown_libraries=$(sed -n 's/.*(NEEDED).*\[\(.*\)\]/\1/p' <<<"$dynamic_info" |
     grep -Ev '^(libc|libm|libdl|librt|libpthread|libutil|libgcc_s|ld-linux.*)\.so' || true)
-if [[ $others ]]; then
-    echo "the binary links libraries that this script cannot map to a package:" "$others" >&2
+if [[ $unknown_libraries ]]; then
+    echo "the binary links libraries that this script cannot map to a package:" "$unknown_libraries" >&2
     exit 1
 fi
 
-depends="adduser, libc6 (>= $(oldest GLIBC))"
-[[ $needed != *'[libgcc_s.so'* ]] || depends="$depends, libgcc-s1 (>= $(oldest GCC))"
+depends="adduser, libc6 (>= $(min_version GLIBC))"
+[[ $dynamic_info != *'[libgcc_s.so'* ]] || depends="$depends, libgcc-s1 (>= $(min_version GCC))"
 
 mkdir "$root/DEBIAN"
 cat >"$root/DEBIAN/control" <<END
@@ -113,7 +113,7 @@ Description: distributed key-value store with programmable conflict resolution
 END
 echo /etc/kinfold/kinfold.toml >"$root/DEBIAN/conffiles"
 for script in postinst prerm postrm; do
-    put 755 "deploy/debian/$script" "$root/DEBIAN/$script"
+    install_file 755 "deploy/debian/$script" "$root/DEBIAN/$script"
 done
 (cd "$root" && find usr -type f -print0 | sort --zero-terminated | xargs --null md5sum) >"$root/DEBIAN/md5sums"
 

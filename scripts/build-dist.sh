@@ -53,7 +53,7 @@ done
 for part in ${only//,/ }; do
     [[ " program deb image python npm bill sums " = *" $part "* ]] || usage
 done
-wants() { [[ ",$only," = *",$1,"* ]]; }
+is_selected() { [[ ",$only," = *",$1,"* ]]; }
 
 [[ $dist = dist ]] || dist=$(mkdir -p "$dist" && cd "$dist" && pwd)
 cd "$(dirname "$0")/.."
@@ -87,7 +87,7 @@ if [[ $license = LicenseRef-not-chosen ]]; then
 fi
 
 # Installs Python packaging tools into a dedicated virtual environment.
-tools() {
+install_tools() {
     local venv=$PWD/target/dist-tools
     [[ -e $venv/bin/pip ]] || python3 -m venv "$venv"
     export PATH=$venv/bin:$PATH PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
@@ -95,14 +95,14 @@ tools() {
 }
 
 # Prints the target triple of a Linux binary, based on its ELF header.
-machine_of() {
+detect_target() {
     case $(LC_ALL=C readelf --file-header "$1" | sed -n 's/^ *Machine: *//p') in
         *X86-64*) echo x86_64-unknown-linux-gnu ;;
         *AArch64*) echo aarch64-unknown-linux-gnu ;;
         *) echo "$1 is not a Linux binary for x86-64 or arm64" >&2 && return 1 ;;
     esac
 }
-oldest_glibc() {
+min_glibc() {
     readelf --version-info --wide "$1" | grep -o 'GLIBC_[0-9.]*' | sed 's/.*_//' | sort --version-sort | tail -n 1
 }
 
@@ -116,27 +116,27 @@ compile() {
         compiler=$(scripts/dist/rust-for-arm64.sh) || return 1
     fi
     if [[ $target = *-linux-gnu ]]; then
-        tools "ziglang==$ziglang" "cargo-zigbuild==$zigbuild"
+        install_tools "ziglang==$ziglang" "cargo-zigbuild==$zigbuild"
         command=zigbuild suffix=.$glibc
     fi
     RUSTC=$compiler cargo "$command" --locked --profile dist --features jemalloc --bin kinfold \
         --target "$target$suffix" >&2
-    program=${CARGO_TARGET_DIR:-target}/$target/dist/kinfold
+    built_binary=${CARGO_TARGET_DIR:-target}/$target/dist/kinfold
 }
 
 # pack TARGET BINARY: creates an archive to be extracted into /usr/local or ~/.local.
 pack() {
     local name=kinfold-$version-$1 host_binary tar
-    local folder=$work/$name
-    mkdir -p "$folder/bin" "$folder/share/bash-completion/completions" \
-        "$folder/share/zsh/site-functions" "$folder/share/fish/vendor_completions.d"
-    cp "$2" "$folder/bin/kinfold"
-    chmod 755 "$folder/bin/kinfold"
-    if said=$(speaker "$2"); then
-        "$said" man "$folder/share/man/man1"
-        "$said" completions bash >"$folder/share/bash-completion/completions/kinfold"
-        "$said" completions zsh >"$folder/share/zsh/site-functions/_kinfold"
-        "$said" completions fish >"$folder/share/fish/vendor_completions.d/kinfold.fish"
+    local dir=$work/$name
+    mkdir -p "$dir/bin" "$dir/share/bash-completion/completions" \
+        "$dir/share/zsh/site-functions" "$dir/share/fish/vendor_completions.d"
+    cp "$2" "$dir/bin/kinfold"
+    chmod 755 "$dir/bin/kinfold"
+    if host_binary=$(find_host_binary "$2"); then
+        "$host_binary" man "$dir/share/man/man1"
+        "$host_binary" completions bash >"$dir/share/bash-completion/completions/kinfold"
+        "$host_binary" completions zsh >"$dir/share/zsh/site-functions/_kinfold"
+        "$host_binary" completions fish >"$dir/share/fish/vendor_completions.d/kinfold.fish"
     else
         skip "no binary of this version runs on this host, so $name has no man pages or completions"
     fi
@@ -144,16 +144,16 @@ pack() {
     tar=$(command -v gtar || command -v tar)
     "$tar" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner \
         --directory "$work" --create "$name" | gzip --no-name ${quick:+--fast} >"$dist/$name.tar.gz"
-    rm -r "$folder"
+    rm -r "$dir"
 }
 
 # find_host_binary BINARY: prints BINARY if it runs on this host, or else a native binary of the
 # same version. Fails if there is neither.
-speaker() {
+find_host_binary() {
     local candidate
-    for other in "$1" "${native:-}"; do
-        if [[ $other && $("$other" --version 2>/dev/null) = "kinfold $version" ]]; then
-            echo "$other"
+    for candidate in "$1" "${native:-}"; do
+        if [[ $candidate && $("$candidate" --version 2>/dev/null) = "kinfold $version" ]]; then
+            echo "$candidate"
             return
         fi
     done
@@ -164,9 +164,9 @@ native=
 # Prebuilt binaries are packaged for testing, so use fast compression.
 quick=${binary:+yes}
 [[ ! $quick ]] || export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1
-if wants program; then
+if is_selected program; then
     if [[ $binary ]]; then
-        targets=$(machine_of "$binary")
+        targets=$(detect_target "$binary")
         step "archive for $targets, from $binary"
         strip -o "$work/stripped" "$binary"
         pack "$targets" "$work/stripped"
@@ -175,8 +175,8 @@ if wants program; then
         for target in ${targets:-x86_64-unknown-linux-gnu aarch64-unknown-linux-gnu}; do
             step "binary for $target"
             if compile "$target"; then
-                pack "$target" "$program"
-                [[ $native ]] || native=$(realpath "$program")
+                pack "$target" "$built_binary"
+                [[ $native ]] || native=$(realpath "$built_binary")
             else
                 skip "the Rust standard library for $target is not available"
             fi
@@ -188,72 +188,72 @@ fi
 
 unpacked=$work/programs
 mkdir "$unpacked"
-there=()
+available_targets=()
 for archive in "$dist/kinfold-$version-"*.tar.gz; do
     target=${archive##*/kinfold-"$version"-}
     target=${target%.tar.gz}
     if [[ -e $archive && (! $targets || " $targets " = *" $target "*) ]]; then
         mkdir "$unpacked/$target"
         tar --extract --gzip --file "$archive" --directory "$unpacked/$target" --strip-components=1
-        there+=("$target")
-        [[ $native ]] || native=$(speaker "$unpacked/$target/bin/kinfold") || true
+        available_targets+=("$target")
+        [[ $native ]] || native=$(find_host_binary "$unpacked/$target/bin/kinfold") || true
     fi
 done
-of() { echo "$unpacked/$1/bin/kinfold"; }
+binary_for() { echo "$unpacked/$1/bin/kinfold"; }
 linux=()
-for target in "${there[@]}"; do
+for target in "${available_targets[@]}"; do
     [[ $target != *-linux-gnu ]] || linux+=("$target")
 done
 for part in deb image; do
-    if wants $part && ! command -v apt-get >/dev/null; then
+    if is_selected $part && ! command -v apt-get >/dev/null; then
         skip "$part: requires Debian or Ubuntu"
         only=${only//$part/}
     fi
 done
 
-if wants deb; then
+if is_selected deb; then
     for target in "${linux[@]}"; do
         step "Debian package for $target"
-        scripts/build-deb.sh --binary "$(of "$target")" --host-binary "$native" --output "$dist" >&2
+        scripts/build-deb.sh --binary "$(binary_for "$target")" --host-binary "$native" --output "$dist" >&2
     done
 fi
 
-if wants image && ((${#linux[@]})); then
+if is_selected image && ((${#linux[@]})); then
     step "container image"
-    folders=()
+    image_roots=()
     for target in "${linux[@]}"; do
-        arch=$(scripts/dist/root.sh "$(of "$target")" "$work/image/$target")
-        folders+=("$arch=$work/image/$target")
+        arch=$(scripts/dist/root.sh "$(binary_for "$target")" "$work/image/$target")
+        image_roots+=("$arch=$work/image/$target")
     done
     scripts/dist/image.py --output "$dist/kinfold-$version.oci.tar" --name kinfold --version "$version" \
-        --date "$SOURCE_DATE_EPOCH" --license "$license" --source "${REPOSITORY:-}" ${quick:+--quick} "${folders[@]}"
+        --date "$SOURCE_DATE_EPOCH" --license "$license" --source "${REPOSITORY:-}" ${quick:+--quick} "${image_roots[@]}"
 fi
 
-if wants python; then
+if is_selected python; then
     step "Python packages"
-    tools build hatchling
+    install_tools build hatchling
     # Set the licence and version in temporary copies, so that Cargo.toml remains their source.
     cp -r clients/python "$work/client"
     cp -r deploy/python "$work/server"
     [[ ! $license ]] || sed -i "/^readme = /a license = \"$license\"" "$work"/{client,server}/pyproject.toml
     sed -i "s/^version = \"0\"$/version = \"$version\"/" "$work/server/pyproject.toml"
     python -m build --no-isolation --outdir "$dist" "$work/client" >"$work/build.log" || { cat "$work/build.log" >&2; exit 1; }
-    for target in "${there[@]}"; do
+    for target in "${available_targets[@]}"; do
         case $target in
             *-linux-gnu)
-                oldest=$(oldest_glibc "$(of "$target")")
-                platform=manylinux_${oldest//./_}_${target%%-*}
+                glibc_version=$(min_glibc "$(binary_for "$target")")
+                platform=manylinux_${glibc_version//./_}_${target%%-*}
                 ;;
             aarch64-apple-darwin) platform=macosx_11_0_arm64 ;;
             x86_64-apple-darwin) platform=macosx_10_12_x86_64 ;;
         esac
-        KINFOLD_PROGRAM=$(of "$target") KINFOLD_PLATFORM=$platform \
+        KINFOLD_PROGRAM=$(binary_for "$target") KINFOLD_PLATFORM=$platform \
             python -m build --no-isolation --wheel --outdir "$dist" "$work/server" >"$work/build.log" ||
             { cat "$work/build.log" >&2; exit 1; }
     done
 fi
 
-if wants npm; then
+if is_selected npm; then
     if command -v npm >/dev/null; then
         step "npm packages"
         scripts/dist/npm.sh "$version" "$license" "$unpacked" "$dist"
@@ -262,13 +262,13 @@ if wants npm; then
     fi
 fi
 
-if wants bill; then
+if is_selected bill; then
     step "bill of materials"
-    tools "cyclonedx-python-lib==$cyclonedx"
+    install_tools "cyclonedx-python-lib==$cyclonedx"
     python scripts/dist/bill.py >"$dist/kinfold-$version.cdx.json"
 fi
 
-if wants sums; then
+if is_selected sums; then
     step "checksums"
     (cd "$dist" && find . -maxdepth 1 -type f ! -name 'SHA256SUMS*' -printf '%P\0' | sort --zero-terminated |
         xargs --null sha256sum >SHA256SUMS)

@@ -29,7 +29,7 @@ trap 'rm -rf "$work"' EXIT
 chmod 755 "$work"
 
 # Installs missing commands from the Debian packages of the same name. Fails if it cannot.
-has() {
+ensure_installed() {
     local missing=() command
     for command; do
         command -v "$command" >/dev/null || missing+=("$command")
@@ -106,31 +106,31 @@ fi
 
 # --- Installation on a minimal system ---
 
-if ((EUID)) || ! has debootstrap; then
+if ((EUID)) || ! ensure_installed debootstrap; then
     step "installation"
     skip "installation tests require root on Debian or Ubuntu"
     exit 0
 fi
 
-bare=${XDG_CACHE_HOME:-$HOME/.cache}/kinfold/bare-bookworm
-if [[ ! -e $bare/complete ]]; then
+base_system=${XDG_CACHE_HOME:-$HOME/.cache}/kinfold/bare-bookworm
+if [[ ! -e $base_system/complete ]]; then
     step "minimal Debian system"
-    rm -rf "$bare"
-    mkdir -p "$(dirname "$bare")"
+    rm -rf "$base_system"
+    mkdir -p "$(dirname "$base_system")"
     # Include Python and Node.js, which the wheel and the npm package need.
-    if ! debootstrap --variant=minbase --include=python3-venv,nodejs bookworm "$bare.new" >"$work/debootstrap.log" 2>&1; then
+    if ! debootstrap --variant=minbase --include=python3-venv,nodejs bookworm "$base_system.new" >"$work/debootstrap.log" 2>&1; then
         tail -n 5 "$work/debootstrap.log"
-        rm -rf "$bare.new"
+        rm -rf "$base_system.new"
         skip "installation tests: debootstrap failed"
         exit 0
     fi
-    rm -rf "$bare.new"/var/cache/apt/archives/*.deb
-    touch "$bare.new/complete"
-    mv "$bare.new" "$bare"
+    rm -rf "$base_system.new"/var/cache/apt/archives/*.deb
+    touch "$base_system.new/complete"
+    mv "$base_system.new" "$base_system"
 fi
 
 root=$work/root
-cp --archive "$bare" "$root"
+cp --archive "$base_system" "$root"
 cp --recursive "$dist" "$root/dist"
 chroot "$root" useradd --create-home ann
 # as_user COMMAND...: runs a command in the chroot, unprivileged and with a clean environment.
@@ -145,12 +145,12 @@ chmod +x "$work/as_user"
 as_user() { "$work/as_user" "$@"; }
 
 # test_artifact LABEL INSTALL COMMAND...: calls INSTALL, then runs the smoke test with COMMAND.
-tries() {
-    local what=$1 install=$2 began=$SECONDS
+test_artifact() {
+    local label=$1 install=$2 started=$SECONDS
     shift 2
     "$install"
     scripts/dist/smoke-test.sh "$@"
-    echo "$what: installed and passed the smoke test in $((SECONDS - started)) s"
+    echo "$label: installed and passed the smoke test in $((SECONDS - started)) s"
 }
 
 step "unprivileged user on a minimal system"
@@ -158,10 +158,10 @@ archive() {
     # shellcheck disable=SC2016  # Expanded by the shell in the chroot.
     as_user sh -c 'mkdir ~/.local && tar -xzf /dist/kinfold-*-$(uname -m)-unknown-linux-gnu.tar.gz -C ~/.local --strip-components=1'
 }
-tries "archive" archive "$work/as_user" /home/ann/.local/bin/kinfold
+test_artifact "archive" archive "$work/as_user" /home/ann/.local/bin/kinfold
 
 wheel() { as_user sh -c 'python3 -m venv ~/venv && ~/venv/bin/pip install --quiet --no-index --find-links /dist kinfold-server'; }
-tries "Python package" wheel "$work/as_user" /home/ann/venv/bin/kinfold
+test_artifact "Python package" wheel "$work/as_user" /home/ann/venv/bin/kinfold
 
 if command -v npm >/dev/null; then
     # Copy the host's npm, because Debian's npm depends on hundreds of packages.
@@ -170,13 +170,13 @@ if command -v npm >/dev/null; then
         as_user sh -c "mkdir ~/app && cd ~/app && echo '{}' >package.json && cd /dist &&
             node /npm/bin/npm-cli.js install --prefix ~/app --offline --no-audit --no-fund --silent $npm_packages"
     }
-    tries "npm package" npm_package "$work/as_user" /home/ann/app/node_modules/.bin/kinfold
+    test_artifact "npm package" npm_package "$work/as_user" /home/ann/app/node_modules/.bin/kinfold
 fi
 
 debian() { chroot "$root" dpkg --install "/dist/$(basename "$dist"/kinfold_*_"$(dpkg --print-architecture)".deb)" >"$work/dpkg.log" || { cat "$work/dpkg.log"; return 1; }; }
-tries "Debian package" debian "$work/as_user" kinfold
+test_artifact "Debian package" debian "$work/as_user" kinfold
 
-if has skopeo umoci; then
+if ensure_installed skopeo umoci; then
     image() {
         skopeo copy --quiet "oci-archive:$(ls "$dist"/*.oci.tar)" "oci:$work/image:kinfold"
         umoci unpack --image "$work/image:kinfold" "$work/container" >/dev/null
@@ -186,7 +186,7 @@ if has skopeo umoci; then
 exec env --ignore-environment PATH=/usr/bin $(command -v chroot) --userspec=65532:65532 --groups= "$work/container/rootfs" "\$@"
 END
     chmod +x "$work/in_image"
-    tries "container image" image "$work/in_image" kinfold
+    test_artifact "container image" image "$work/in_image" kinfold
 
     step "Kubernetes pods, using the same image"
     target/kubernetes/bin/python scripts/dist/pods.py "$work/container"

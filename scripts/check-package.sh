@@ -20,26 +20,26 @@ binary=$(realpath -- "${KINFOLD_BIN:-target/debug/kinfold}")
 # kinfold would read these variables as configuration.
 unset "${!KINFOLD_@}"
 
-refusal=
+skip_reason=
 if ! command -v dpkg-deb >/dev/null || ! command -v apt-get >/dev/null; then
     echo "SKIPPED: building the package requires dpkg-deb and apt-get"
     exit 0
 elif ((EUID)); then
-    refusal="not running as root"
+    skip_reason="not running as root"
 elif [[ ${CI:-} != true ]]; then
-    refusal="CI=true does not say that this machine may be thrown away"
+    skip_reason="CI=true does not say that this machine may be thrown away"
 elif [[ -e /usr/bin/kinfold || -e /etc/kinfold || -e /var/lib/kinfold || -e /var/lib/kinfold-backup ]]; then
-    refusal="kinfold is already installed"
+    skip_reason="kinfold is already installed"
 fi
 
 work=$(mktemp -d)
 chmod 711 "$work"
-node=
-installs=
+node_pid=
+needs_purge=
 new_users=()
 clean_up() {
-    [[ ! $node ]] || kill -KILL "$node" 2>/dev/null || true
-    if [[ $installs ]]; then
+    [[ ! $node_pid ]] || kill -KILL "$node_pid" 2>/dev/null || true
+    if [[ $needs_purge ]]; then
         quietly dpkg --purge kinfold || echo "failed to purge the package"
         rm -rf /var/lib/kinfold /var/lib/kinfold-backup
         for user in "${new_users[@]}"; do
@@ -63,7 +63,7 @@ step "build"
 export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1
 package=$(scripts/build-deb.sh --binary "$binary" --output "$work")
 
-if ! command -v lintian >/dev/null && [[ ! $refusal ]]; then
+if ! command -v lintian >/dev/null && [[ ! $skip_reason ]]; then
     apt install --no-install-recommends lintian || { apt update && apt install --no-install-recommends lintian; } || true
 fi
 lint() {
@@ -84,9 +84,9 @@ lint_result() {
     cat "$work/lint.log"
 }
 
-if [[ $refusal ]]; then
+if [[ $skip_reason ]]; then
     lint_result
-    echo "SKIPPED: $refusal: the package was built but not installed"
+    echo "SKIPPED: $skip_reason: the package was built but not installed"
     exit 0
 fi
 
@@ -94,7 +94,7 @@ step "install"
 for user in kinfold kinfold-backup; do
     id "$user" >/dev/null 2>&1 || new_users+=("$user")
 done
-installs=yes
+needs_purge=yes
 apt install "$package"
 
 step "units"
@@ -108,13 +108,13 @@ fi
 
 # Approximate how systemd starts the unit, including the readiness notification.
 unit=/usr/lib/systemd/system/kinfold.service
-of_unit() { sed -n "s/^$1=//p" "$unit"; }
+unit_setting() { sed -n "s/^$1=//p" "$unit"; }
 start() {
     local socket=$work/notify user variables command
     rm -f "$socket"
-    user=$(of_unit User)
-    mapfile -t variables < <(of_unit Environment)
-    read -ra command < <(of_unit ExecStart)
+    user=$(unit_setting User)
+    mapfile -t variables < <(unit_setting Environment)
+    read -ra command < <(unit_setting ExecStart)
     python3 - "$socket" <<'END' &
 import os, socket, sys
 
@@ -128,12 +128,12 @@ END
     local supervisor=$!
     until [[ -S $socket ]]; do sleep 0.05; done
     (
-        cd "$(of_unit WorkingDirectory)"
+        cd "$(unit_setting WorkingDirectory)"
         exec env --ignore-environment PATH="$PATH" NOTIFY_SOCKET="$socket" "${variables[@]}" \
             setpriv --reuid "$user" --regid "$(id -g "$user")" --init-groups \
             --no-new-privs --inh-caps=-all --bounding-set=-all "${command[@]}"
     ) 2>"$work/node.log" &
-    node=$!
+    node_pid=$!
     wait "$supervisor" || {
         cat "$work/node.log"
         fail "the node did not report readiness"
@@ -141,9 +141,9 @@ END
 }
 stop() {
     local code=0
-    kill -TERM "$node"
-    wait "$node" || code=$?
-    node=
+    kill -TERM "$node_pid"
+    wait "$node_pid" || code=$?
+    node_pid=
     ((code == 0)) || fail "the node exited with code $code"
 }
 
@@ -155,18 +155,18 @@ start
 cd /
 curl --silent --show-error --fail --request PUT --data '"by HTTP"' "$KINFOLD_ENDPOINT/v1/tables/notes/items/first"
 /usr/bin/kinfold put notes second '"by command"'
-finds() {
+check_items() {
     [[ $(/usr/bin/kinfold get notes first) == '"by HTTP"' ]] || fail "the first item is missing"
     [[ $(curl --silent --fail "$KINFOLD_ENDPOINT/v1/tables/notes/items/second") == '"by command"' ]] ||
         fail "the second item is missing"
 }
-finds
+check_items
 stop
 
 step "upgrade, and read again"
 quietly dpkg --install "$package"
 start
-finds
+check_items
 stop
 
 step "remove"

@@ -2,15 +2,15 @@
 
 import { createRequire } from "node:module";
 
-const machine = `${process.platform}-${process.arch}`;
+const platform = `${process.platform}-${process.arch}`;
 
-function find() {
+function findBinary() {
   try {
-    return createRequire(import.meta.url).resolve(`kinfold-server-${machine}/kinfold`);
+    return createRequire(import.meta.url).resolve(`kinfold-server-${platform}/kinfold`);
   } catch (cause) {
-    const reason = `kinfold-server found no binary for ${machine}: the platform is unsupported, or optional dependencies were omitted`;
+    const reason = `kinfold-server found no binary for ${platform}: the platform is unsupported, or optional dependencies were omitted`;
     throw new Error(reason, { cause });
   }
 }
 
-export const program = find();
+export const program = findBinary();

@@ -8,7 +8,7 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 
-class Program(BuildHookInterface):  # type: ignore[type-arg]
+class BinaryBuildHook(BuildHookInterface):  # type: ignore[type-arg]
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         build_data["shared_scripts"] = {os.environ["KINFOLD_PROGRAM"]: "kinfold"}
         build_data["pure_python"] = False

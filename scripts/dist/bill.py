@@ -26,7 +26,7 @@ from cyclonedx.output.json import JsonV1Dot6
 from packageurl import PackageURL
 
 ROOT = Path(__file__).parents[2]
-PROGRAM = "kinfold"
+ROOT_CRATE = "kinfold"
 TARGETS = ("x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu")
 
 
@@ -35,21 +35,21 @@ def metadata() -> dict[str, Any]:
     command = ["cargo", "metadata", "--locked", "--features", "jemalloc", "--format-version", "1"]
     for target in TARGETS:
         command += ["--filter-platform", target]
-    told = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
-    document: dict[str, Any] = json.loads(told)
+    output = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
+    document: dict[str, Any] = json.loads(output)
     return document
 
 
-def built_in() -> set[tuple[str, str]]:
+def release_crates() -> set[tuple[str, str]]:
     """Returns the name and version of each crate used to build the binary, excluding
     dev-dependencies and crates that only test features enable."""
-    command = ["cargo", "tree", "--locked", "--package", PROGRAM, "--edges", "normal,build"]
+    command = ["cargo", "tree", "--locked", "--package", ROOT_CRATE, "--edges", "normal,build"]
     command += ["--features", "jemalloc", "--prefix", "none", "--format", "{p}"]
     for target in TARGETS:
         command += ["--target", target]
-    told = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout
-    words = (line.split() for line in told.splitlines() if line)
-    return {(name, version.removeprefix("v")) for name, version, *_ in words}
+    output = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout
+    rows = (line.split() for line in output.splitlines() if line)
+    return {(name, version.removeprefix("v")) for name, version, *_ in rows}
 
 
 def component(package: dict[str, Any], checksum: str | None) -> Component:
@@ -58,7 +58,7 @@ def component(package: dict[str, Any], checksum: str | None) -> Component:
     # Older manifests use `/` instead of the SPDX operator OR.
     license_ = (package["license"] or "").replace("/", " OR ")
     return Component(
-        type=ComponentType.APPLICATION if name == PROGRAM else ComponentType.LIBRARY,
+        type=ComponentType.APPLICATION if name == ROOT_CRATE else ComponentType.LIBRARY,
         bom_ref=f"{name}@{version}",
         name=name,
         version=version,
@@ -70,15 +70,15 @@ def component(package: dict[str, Any], checksum: str | None) -> Component:
 
 
 def main() -> None:
-    told = metadata()
-    packages = {package["id"]: package for package in told["packages"]}
-    nodes = {node["id"]: node for node in told["resolve"]["nodes"]}
-    root = next(crate for crate, package in packages.items() if package["name"] == PROGRAM)
+    workspace = metadata()
+    packages = {package["id"]: package for package in workspace["packages"]}
+    nodes = {node["id"]: node for node in workspace["resolve"]["nodes"]}
+    root = next(crate for crate, package in packages.items() if package["name"] == ROOT_CRATE)
     locked = tomllib.loads((ROOT / "Cargo.lock").read_text(encoding="utf-8"))["package"]
     checksums = {(crate["name"], crate["version"]): crate.get("checksum") for crate in locked}
 
     components = {}
-    for name, version in built_in():
+    for name, version in release_crates():
         crate = next(
             crate
             for crate, package in packages.items()
@@ -91,10 +91,10 @@ def main() -> None:
     serial = uuid5(NAMESPACE_URL, " ".join(sorted(components)))
     bom = Bom(serial_number=serial, metadata=BomMetaData(timestamp=date))
     bom.metadata.component = components[root]
-    bom.components.update(made for crate, made in components.items() if crate != root)
-    for crate, made in components.items():
-        needed = (dependency["pkg"] for dependency in nodes[crate]["deps"])
-        bom.register_dependency(made, [components[other] for other in needed if other in components])
+    bom.components.update(entry for crate, entry in components.items() if crate != root)
+    for crate, entry in components.items():
+        dependencies = (dependency["pkg"] for dependency in nodes[crate]["deps"])
+        bom.register_dependency(entry, [components[other] for other in dependencies if other in components])
     print(JsonV1Dot6(bom).output_as_string(indent=1))
 
 

@@ -10,7 +10,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # Prints the names of the packaged crates in dependency order.
-names() { sed -n 's/^ *Packaging \(kinfold[^ ]*\) .*/\1/p' "$log"; }
+crate_names() { sed -n 's/^ *Packaging \(kinfold[^ ]*\) .*/\1/p' "$log"; }
 
 log=$(mktemp)
 unpacked=target/packed-crates
@@ -50,15 +50,15 @@ for crate in ROOT.iterdir():
                 missing.append(f"{file.relative_to(ROOT)} includes {name}, which is missing from its package")
 sys.exit("\n".join(missing) or None)
 END
-        echo "$(names | wc -l) crates packaged"
+        echo "$(crate_names | wc -l) crates packaged"
         ;;
     --compile)
         pack
         # Copy the workspace's profiles so that cargo can reuse compiled dependencies.
         {
             printf '[workspace]\nresolver = "3"\nmembers = ["kinfold*"]\n\n[patch.crates-io]\n'
-            for folder in "$unpacked"/kinfold*; do
-                name=${folder##*/}
+            for dir in "$unpacked"/kinfold*; do
+                name=${dir##*/}
                 printf '%s = { path = "%s" }\n' "${name%-[0-9]*}" "$name"
             done
             sed -n '/^\[profile.dev\]/,/^\[profile.release\]/{/^\[profile.release\]/d;p}' Cargo.toml
@@ -72,7 +72,7 @@ END
             exit 1
         fi
         pack
-        order=$(names)
+        order=$(crate_names)
         for name in $order; do
             echo "== $name"
             # Skip verification, because --compile has already checked all crates together.

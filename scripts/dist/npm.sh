@@ -8,14 +8,14 @@
 # LICENSE may be empty.
 set -euo pipefail
 (($# == 4)) || { sed -n '5s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
-version=$1 license=$2 programs=$3 output=$4
+version=$1 license=$2 binaries=$3 output=$4
 
 cd "$(dirname "$0")/../.."
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
 # set_fields DIR KEY=JSON...: sets fields in DIR/package.json.
-fill() {
+set_fields() {
     node --input-type=module - "$@" <<'END'
 import { readFileSync, writeFileSync } from "node:fs";
 
@@ -37,8 +37,8 @@ common=("version=\"$version\"")
 [[ ! ${REPOSITORY:-} ]] || common+=("repository={\"type\":\"git\",\"url\":\"git+$REPOSITORY.git\"}")
 
 optional=
-for program in "$programs"/*/bin/kinfold; do
-    target=${program%/bin/kinfold}
+for binary in "$binaries"/*/bin/kinfold; do
+    target=${binary%/bin/kinfold}
     target=${target##*/}
     case $target in
         x86_64-*) cpu=x64 ;;
@@ -50,16 +50,16 @@ for program in "$programs"/*/bin/kinfold; do
     esac
     name=kinfold-server-$os-$cpu
     mkdir "$work/$name"
-    install -m 755 "$program" "$work/$name/kinfold"
+    install -m 755 "$binary" "$work/$name/kinfold"
     echo "{\"name\": \"$name\", \"description\": \"The kinfold-server binary for $os on $cpu\"}" \
         >"$work/$name/package.json"
-    fill "$work/$name" "${common[@]}" 'files=["kinfold"]' "os=[\"$os\"]" "cpu=[\"$cpu\"]" ${libc:+"$libc"}
+    set_fields "$work/$name" "${common[@]}" 'files=["kinfold"]' "os=[\"$os\"]" "cpu=[\"$cpu\"]" ${libc:+"$libc"}
     pack "$work/$name"
     optional="$optional${optional:+,}\"$name\":\"$version\""
 done
 if [[ $optional ]]; then
     cp -r deploy/npm "$work/kinfold-server"
-    fill "$work/kinfold-server" "${common[@]}" "optionalDependencies={$optional}"
+    set_fields "$work/kinfold-server" "${common[@]}" "optionalDependencies={$optional}"
     pack "$work/kinfold-server"
 fi
 
@@ -69,5 +69,5 @@ cd clients/typescript
 node build.js >&2
 mkdir "$work/kinfold-client"
 cp -r package.json README.md dist testing.js testing.d.ts "$work/kinfold-client"
-fill "$work/kinfold-client" "${common[@]}" private=false
+set_fields "$work/kinfold-client" "${common[@]}" private=false
 pack "$work/kinfold-client"

@@ -27,10 +27,10 @@ import yaml
 
 MANIFEST = Path(__file__).parents[2] / "deploy/kubernetes/kinfold.yaml"
 
-PATIENCE = 120.0
+TIMEOUT_SECONDS = 120.0
 """The timeout per step, generous enough for a heavily loaded machine."""
 
-MOUNT = """
+MOUNT_SCRIPT = """
 while [ "$1" != -- ]; do mount --bind "$1" "$2"; shift 2; done
 shift
 exec "$@"
@@ -44,13 +44,13 @@ class Pods:
     def __init__(self, image: Path, work: Path) -> None:
         documents = list(yaml.safe_load_all(MANIFEST.read_text(encoding="utf-8")))
         kinds = {document["kind"]: document for document in documents}
-        self._set = kinds["StatefulSet"]
+        self._stateful_set = kinds["StatefulSet"]
         self._root = image / "rootfs"
         self._process = json.loads((image / "config.json").read_text(encoding="utf-8"))["process"]
         self._work = work
         self._volumes = {"config": work / "config", "secret": work / "secret"}
-        for folder in self._volumes.values():
-            folder.mkdir()
+        for directory in self._volumes.values():
+            directory.mkdir()
         for name, text in kinds["ConfigMap"]["data"].items():
             (self._volumes["config"] / name).write_text(text, encoding="utf-8")
         self._running: dict[int, subprocess.Popen[bytes]] = {}
@@ -59,109 +59,109 @@ class Pods:
 
     @property
     def replicas(self) -> int:
-        return int(self._set["spec"]["replicas"])
+        return int(self._stateful_set["spec"]["replicas"])
 
     def _spec(self) -> dict[str, Any]:
-        spec: dict[str, Any] = self._set["spec"]["template"]["spec"]
+        spec: dict[str, Any] = self._stateful_set["spec"]["template"]["spec"]
         return spec
 
-    def _environment(self, number: int) -> dict[str, str]:
+    def _environment(self, ordinal: int) -> dict[str, str]:
         """Merges the image's and the pod's environment, expanding `$(NAME)` references."""
-        said = dict(pair.split("=", 1) for pair in self._process["env"])
+        environment = dict(pair.split("=", 1) for pair in self._process["env"])
         for variable in self._spec()["containers"][0]["env"]:
             value = variable.get("value")
             if value is None:
                 assert variable["valueFrom"]["fieldRef"]["fieldPath"] == "metadata.name"
-                value = self.name(number)
-            said[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: said[name[1]], value)
-        return said
+                value = self.name(ordinal)
+            environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], value)
+        return environment
 
-    def name(self, number: int) -> str:
-        return f"{self._set['metadata']['name']}-{number}"
+    def name(self, ordinal: int) -> str:
+        return f"{self._stateful_set['metadata']['name']}-{ordinal}"
 
-    def _command(self, number: int, *command: str) -> list[str]:
+    def _command(self, ordinal: int, *command: str) -> list[str]:
         mounts: list[str] = []
         for volume in self._spec()["containers"][0]["volumeMounts"]:
-            folder = self._volumes.get(volume["name"], self._work / f"{volume['name']}-{number}")
-            folder.mkdir(exist_ok=True)
+            directory = self._volumes.get(volume["name"], self._work / f"{volume['name']}-{ordinal}")
+            directory.mkdir(exist_ok=True)
             user = self._spec()["securityContext"]["runAsUser"]
-            os.chown(folder, user, user)
-            inside = self._root / volume["mountPath"].lstrip("/")
-            inside.mkdir(parents=True, exist_ok=True)
-            mounts += [str(folder), str(inside)]
+            os.chown(directory, user, user)
+            mount_point = self._root / volume["mountPath"].lstrip("/")
+            mount_point.mkdir(parents=True, exist_ok=True)
+            mounts += [str(directory), str(mount_point)]
         user = f"{self._process['user']['uid']}:{self._process['user']['gid']}"
         chroot = [str(shutil.which("chroot")), f"--userspec={user}", "--groups=", str(self._root), *command]
-        return ["unshare", "--mount", "sh", "-c", MOUNT, "sh", *mounts, "--", *chroot]
+        return ["unshare", "--mount", "sh", "-c", MOUNT_SCRIPT, "sh", *mounts, "--", *chroot]
 
-    def run(self, number: int, *command: str, key: str | None = None) -> str:
+    def run(self, ordinal: int, *command: str, key: str | None = None) -> str:
         """Runs a command in a pod, like `kubectl exec`, and returns its output."""
-        environment = self._environment(number)
-        environment["KINFOLD_ENDPOINT"] = f"http://{self._addresses.get(number, 'nowhere')}:8101"
+        environment = self._environment(ordinal)
+        environment["KINFOLD_ENDPOINT"] = f"http://{self._addresses.get(ordinal, 'nowhere')}:8101"
         if key:
             environment["KINFOLD_KEY"] = key
-        told = subprocess.run(
-            self._command(number, *command), env=environment, capture_output=True, check=False
+        result = subprocess.run(
+            self._command(ordinal, *command), env=environment, capture_output=True, check=False
         )
-        if told.returncode:
-            sys.exit(f"{self.name(number)}: {' '.join(command)} failed:\n{told.stderr.decode()}")
-        return told.stdout.decode()
+        if result.returncode:
+            sys.exit(f"{self.name(ordinal)}: {' '.join(command)} failed:\n{result.stderr.decode()}")
+        return result.stdout.decode()
 
-    def start(self, number: int) -> None:
+    def start(self, ordinal: int) -> None:
         """Starts a pod with a new IP address."""
         self._started += 1
         address = f"127.0.{self._started}.1"
-        self._addresses[number] = address
-        service = self._set["spec"]["serviceName"]
-        hosts = (f"{at} {self.name(pod)}.{service}\n" for pod, at in self._addresses.items())
+        self._addresses[ordinal] = address
+        service = self._stateful_set["spec"]["serviceName"]
+        hosts = (f"{ip} {self.name(pod)}.{service}\n" for pod, ip in self._addresses.items())
         (self._root / "etc/hosts").write_text("".join(hosts), encoding="utf-8")
-        environment = {**self._environment(number), "KINFOLD_LISTEN": f"{address}:8101"}
-        with (self._work / f"{self.name(number)}.log").open("ab") as log:
-            self._running[number] = subprocess.Popen(
-                self._command(number, *self._process["args"]), env=environment, stderr=log
+        environment = {**self._environment(ordinal), "KINFOLD_LISTEN": f"{address}:8101"}
+        with (self._work / f"{self.name(ordinal)}.log").open("ab") as log:
+            self._running[ordinal] = subprocess.Popen(
+                self._command(ordinal, *self._process["args"]), env=environment, stderr=log
             )
 
-    def lose(self, number: int) -> None:
+    def kill(self, ordinal: int) -> None:
         """Kills a pod to simulate a host failure."""
-        self._running[number].send_signal(signal.SIGKILL)
-        self._running[number].wait()
+        self._running[ordinal].send_signal(signal.SIGKILL)
+        self._running[ordinal].wait()
 
-    def lose_volume(self, number: int) -> None:
-        shutil.rmtree(self._work / f"data-{number}")
+    def delete_volume(self, ordinal: int) -> None:
+        shutil.rmtree(self._work / f"data-{ordinal}")
 
-    def wait_ready(self, *numbers: int) -> None:
+    def wait_ready(self, *ordinals: int) -> None:
         """Waits until the readiness probe succeeds for each of the given pods."""
-        until = time.monotonic() + PATIENCE
-        for number in numbers:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        for ordinal in ordinals:
             probe = ["curl", "--silent", "--fail", "--output", "/dev/null"]
-            probe.append(f"http://{self._addresses[number]}:8101/readyz")
+            probe.append(f"http://{self._addresses[ordinal]}:8101/readyz")
             while subprocess.run(probe, check=False).returncode:
-                if time.monotonic() > until or self._running[number].poll() is not None:
-                    log = (self._work / f"{self.name(number)}.log").read_text(encoding="utf-8")
-                    sys.exit(f"{self.name(number)} is not ready:\n{log}")
+                if time.monotonic() > deadline or self._running[ordinal].poll() is not None:
+                    log = (self._work / f"{self.name(ordinal)}.log").read_text(encoding="utf-8")
+                    sys.exit(f"{self.name(ordinal)} is not ready:\n{log}")
                 time.sleep(0.1)
 
-    def end(self) -> None:
-        for number in self._running:
-            self.lose(number)
+    def kill_all(self) -> None:
+        for ordinal in self._running:
+            self.kill(ordinal)
 
 
-def play(pods: Pods) -> None:
-    first = range(pods.replicas)
+def run_scenario(pods: Pods) -> None:
+    initial_pods = range(pods.replicas)
     pods.run(0, "kinfold", "access", "init", "/run/kinfold/kinfold.secret")
-    for number in first:
-        pods.start(number)
-    pods.wait_ready(*first)
+    for ordinal in initial_pods:
+        pods.start(ordinal)
+    pods.wait_ready(*initial_pods)
     allow = "read,write,define,operate,observe,grant:*"
     secret = ("--secret-file", "/run/kinfold/kinfold.secret")
     key = pods.run(0, "kinfold", "access", "create", "admin", "--allow", allow, *secret).strip()
 
-    def put(number: int, basket: str) -> None:
-        pods.run(number, "kinfold", "put", "baskets", "bob", basket, key=key)
+    def put(ordinal: int, basket: str) -> None:
+        pods.run(ordinal, "kinfold", "put", "baskets", "bob", basket, key=key)
 
-    def expect(number: int, basket: str) -> None:
-        found = pods.run(number, "kinfold", "get", "baskets", "bob", key=key)
-        if json.loads(found) != json.loads(basket):
-            sys.exit(f"{pods.name(number)} returned {found}, expected {basket}")
+    def expect(ordinal: int, basket: str) -> None:
+        actual = pods.run(ordinal, "kinfold", "get", "baskets", "bob", key=key)
+        if json.loads(actual) != json.loads(basket):
+            sys.exit(f"{pods.name(ordinal)} returned {actual}, expected {basket}")
 
     pods.run(0, "kinfold", "table", "set", "baskets", "--reconciler", "cart-union", key=key)
     put(0, '{"apple":1}')
@@ -169,15 +169,15 @@ def play(pods: Pods) -> None:
     expect(2, '{"apple":1,"pear":2}')
     print("three pods formed a cluster and merged concurrent writes")
 
-    pods.lose(1)
+    pods.kill(1)
     put(0, '{"plum":3}')
     pods.start(1)
     pods.wait_ready(1)
     expect(1, '{"apple":1,"pear":2,"plum":3}')
     print("a pod rejoined with a new address")
 
-    pods.lose(0)
-    pods.lose_volume(0)
+    pods.kill(0)
+    pods.delete_volume(0)
     pods.start(0)
     pods.wait_ready(0)
     expect(0, '{"apple":1,"pear":2,"plum":3}')
@@ -189,9 +189,9 @@ def play(pods: Pods) -> None:
     print("a fourth pod joined")
 
     pods.run(pods.replicas, "kinfold", "cluster", "leave", key=key)
-    until = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while pods.name(pods.replicas) in pods.run(0, "kinfold", "cluster", "status", key=key):
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             sys.exit(f"{pods.name(pods.replicas)} did not leave the cluster")
         time.sleep(0.2)
     print("the fourth pod left")
@@ -205,9 +205,9 @@ def main() -> None:
         Path(work).chmod(0o755)
         pods = Pods(Path(sys.argv[1]), Path(work))
         try:
-            play(pods)
+            run_scenario(pods)
         finally:
-            pods.end()
+            pods.kill_all()
 
 
 if __name__ == "__main__":

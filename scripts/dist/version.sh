@@ -9,16 +9,16 @@ cd "$(dirname "$0")/../.."
 version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"$/\1/p' Cargo.toml)
 [[ $version ]] || { echo "Cargo.toml has no version under [workspace.package]" >&2; exit 1; }
 
-wrong=
+mismatch=
 # check_version FILE LABEL VERSION...: reports each VERSION that differs from the workspace's.
-says() {
-    local file=$1 what=$2 found
+check_version() {
+    local file=$1 label=$2 found
     shift 2
     (($#)) || set -- none
     for found; do
         [[ $found = "$version" ]] || {
-            echo "$file: $what is $found, but the workspace version is $version" >&2
-            wrong=yes
+            echo "$file: $label is $found, but the workspace version is $version" >&2
+            mismatch=yes
         }
     done
 }
@@ -27,18 +27,18 @@ matches() { sed -n "s/$2/\1/p" "$1"; }
 
 # shellcheck disable=SC2046  # Versions contain no whitespace.
 {
-    says Cargo.toml "a workspace crate" \
+    check_version Cargo.toml "a workspace crate" \
         $(matches Cargo.toml '^kinfold-.*version = "=\([^"]*\)".*')
-    says clients/python/pyproject.toml "the client" \
+    check_version clients/python/pyproject.toml "the client" \
         $(matches clients/python/pyproject.toml '^version = "\(.*\)"$')
-    says clients/typescript/package.json "the client" \
+    check_version clients/typescript/package.json "the client" \
         $(matches clients/typescript/package.json '^  "version": "\(.*\)",$')
-    says deploy/debian/changelog "the newest entry" \
+    check_version deploy/debian/changelog "the newest entry" \
         $(matches deploy/debian/changelog '^kinfold (\(.*\)) .*' | head -n 1)
-    says docs/upgrading.md "the newest release" \
+    check_version docs/upgrading.md "the newest release" \
         $(matches docs/upgrading.md '^## \([0-9][^ ]*\).*' | head -n 1)
-    says deploy/kubernetes/kinfold.yaml "the image" \
+    check_version deploy/kubernetes/kinfold.yaml "the image" \
         $(matches deploy/kubernetes/kinfold.yaml '^ *image: .*:\([^:]*\)$')
 }
-[[ ! $wrong ]] || exit 1
+[[ ! $mismatch ]] || exit 1
 echo "$version"

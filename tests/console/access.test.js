@@ -10,43 +10,49 @@ import { run, send, start } from './cluster.js';
 let cluster;
 let browser;
 let node;
-let folder;
-let admin;
-let shop;
+let directory;
+let adminKey;
+let shopKey;
 
 before(async () => {
-  folder = mkdtempSync(join(tmpdir(), 'kinfold-secret-'));
-  const secret = join(folder, 'kinfold.secret');
+  directory = mkdtempSync(join(tmpdir(), 'kinfold-secret-'));
+  const secret = join(directory, 'kinfold.secret');
   run('access', 'init', secret);
   cluster = await start({
     count: 1,
     access: `[access]\nsecret_file = "${secret}"\nmode = "enforce"\n`,
   });
   [node] = cluster.nodes;
-  const create = (...words) => run('access', 'create', ...words, '--endpoint', node.url);
-  admin = create('admin', '--allow', 'read,write,define,observe,grant:*', '--secret-file', secret);
-  admin = /kf_\w+/u.exec(admin)[0];
-  const headers = { Authorization: `Bearer ${admin}` };
+  const create = (...args) => run('access', 'create', ...args, '--endpoint', node.url);
+  adminKey = create(
+    'admin',
+    '--allow',
+    'read,write,define,observe,grant:*',
+    '--secret-file',
+    secret,
+  );
+  adminKey = /kf_\w+/u.exec(adminKey)[0];
+  const headers = { Authorization: `Bearer ${adminKey}` };
   for (const name of ['carts', 'salaries'])
     await send(node, 'PUT', `v1/tables/${name}`, { n: 1 }, headers);
-  const made = await send(
+  const response = await send(
     node,
     'POST',
     'v1/access/keys',
     { name: 'shop', allow: ['read,write:carts'] },
     headers,
   );
-  shop = (await made.json()).key;
+  shopKey = (await response.json()).key;
   browser = await launch();
 });
 
 after(async () => {
   await browser?.close();
   await cluster?.stop();
-  rmSync(folder, { recursive: true, force: true });
+  rmSync(directory, { recursive: true, force: true });
 });
 
-async function show(page, key) {
+async function enterKey(page, key) {
   const dialog = page.getByRole('dialog', { name: 'Access key' });
   await dialog.getByLabel('Key').fill(key);
   await page.keyboard.press('Enter');
@@ -57,10 +63,10 @@ test('the console prompts for an access key and never puts it in a URL', async (
   const { page, check } = await open(browser, node, '#/tables');
   const alert = page.getByRole('alert');
   await alert.getByRole('button', { name: 'Enter access key…' }).click();
-  await show(page, 'kf_nonsense');
+  await enterKey(page, 'kf_nonsense');
   await alert.getByText('Enter a valid access key.').waitFor();
   await alert.getByRole('button', { name: 'Enter access key…' }).click();
-  await show(page, admin);
+  await enterKey(page, adminKey);
   await page.getByRole('link', { name: 'salaries' }).waitFor();
   assert.equal(page.url().includes('kf_'), false);
   assert.equal(await page.evaluate(() => localStorage.length + document.cookie.length), 0);
@@ -76,7 +82,7 @@ test('the console prompts for an access key and never puts it in a URL', async (
 test('a key scoped to one table can use it, and other pages name the missing permission', async () => {
   const { page, check } = await open(browser, node, '#/tables');
   await page.getByRole('button', { name: 'Enter access key…' }).click();
-  await show(page, shop);
+  await enterKey(page, shopKey);
   await page.getByRole('link', { name: 'carts' }).click();
   await page.getByText('No items.').first().waitFor();
   await page.getByRole('button', { name: 'Create item…' }).click();
@@ -86,7 +92,10 @@ test('a key scoped to one table can use it, and other pages name the missing per
   await dialog.getByRole('button', { name: 'Save' }).click();
   await page.getByText('Single value, no conflict').first().waitFor();
   await page.goto(`${node.page}/console#/tables/salaries`);
-  await page.getByRole('alert').getByText('Your access key needs the permission read:salaries').waitFor();
+  await page
+    .getByRole('alert')
+    .getByText('Your access key needs the permission read:salaries')
+    .waitFor();
   await page.goto(`${node.page}/console#/cluster`);
   await page.getByRole('alert').getByText('Your access key needs the permission').first().waitFor();
   await check();

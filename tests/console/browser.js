@@ -6,15 +6,15 @@ import { existsSync, readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { delimiter, join } from 'node:path';
 import { chromium } from 'playwright-core';
-import { PATIENCE_MS } from './cluster.js';
+import { TIMEOUT_MS } from './cluster.js';
 
 function findChromium() {
-  const folders = (process.env.PATH ?? '').split(delimiter);
+  const directories = (process.env.PATH ?? '').split(delimiter);
   const names = ['chromium', 'chromium-browser', 'google-chrome'];
-  const paths = folders.flatMap((folder) => names.map((name) => join(folder, name)));
-  const found = paths.find(existsSync);
-  if (!found) throw new Error('chromium not found on PATH');
-  return found;
+  const paths = directories.flatMap((directory) => names.map((name) => join(directory, name)));
+  const executable = paths.find(existsSync);
+  if (!executable) throw new Error('chromium not found on PATH');
+  return executable;
 }
 
 export const launch = () => chromium.launch({ executablePath: findChromium() });
@@ -25,29 +25,30 @@ export const launch = () => chromium.launch({ executablePath: findChromium() });
  */
 export async function open(browser, node, hash = '', options = {}) {
   const context = await browser.newContext({ viewport: { width: 1400, height: 900 }, ...options });
-  context.setDefaultTimeout(PATIENCE_MS);
+  context.setDefaultTimeout(TIMEOUT_MS);
   const page = await context.newPage();
-  const wrong = [];
-  page.on('pageerror', (error) => wrong.push(`error: ${error.stack}`));
+  const violations = [];
+  page.on('pageerror', (error) => violations.push(`error: ${error.stack}`));
   page.on('console', (message) => {
     // The browser logs every non-2xx response, including those that the console expects.
     const isStatus = message.text().startsWith('Failed to load resource');
-    if (message.type() === 'error' && !isStatus) wrong.push(`console: ${message.text()}`);
+    if (message.type() === 'error' && !isStatus) violations.push(`console: ${message.text()}`);
   });
   page.on('dialog', async (dialog) => {
-    wrong.push(`injected script ran: ${dialog.message()}`);
+    violations.push(`injected script ran: ${dialog.message()}`);
     await dialog.dismiss();
   });
   page.on('request', (request) => {
     const { origin, protocol } = new URL(request.url());
-    if (protocol !== 'data:' && origin !== node.page) wrong.push(`cross-origin request: ${request.url()}`);
-    if (/kf_/u.test(request.url())) wrong.push(`access key in URL: ${request.url()}`);
+    if (protocol !== 'data:' && origin !== node.page)
+      violations.push(`cross-origin request: ${request.url()}`);
+    if (/kf_/u.test(request.url())) violations.push(`access key in URL: ${request.url()}`);
   });
   await page.goto(`${node.page}/console${hash}`);
   return {
     page,
     async check() {
-      assert.deepEqual(wrong, []);
+      assert.deepEqual(violations, []);
       await context.close();
     },
   };
@@ -56,7 +57,7 @@ export async function open(browser, node, hash = '', options = {}) {
 const AXE = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8');
 
 /** Returns the accessibility violations that axe-core finds on the page. */
-export async function barriers(page) {
+export async function accessibilityViolations(page) {
   await page.evaluate(AXE);
   const { violations } = await page.evaluate(() => globalThis.axe.run(document));
   return violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`);

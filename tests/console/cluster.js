@@ -12,15 +12,16 @@ import { serve } from './serve.js';
 export const ROOT = fileURLToPath(new URL('../../', import.meta.url));
 export const KINFOLD = process.env.KINFOLD_BIN ?? join(ROOT, 'target/debug/kinfold');
 /** The timeout for every wait, generous enough for a heavily loaded machine. */
-export const PATIENCE_MS = 120_000;
+export const TIMEOUT_MS = 120_000;
 
 /** Polls until the condition returns a truthy value, and returns that value. */
-export async function until(what, isSo) {
-  const end = Date.now() + PATIENCE_MS;
+export async function until(description, condition) {
+  const deadline = Date.now() + TIMEOUT_MS;
   for (;;) {
-    const found = await isSo();
-    if (found) return found;
-    if (Date.now() > end) throw new Error(`timed out after ${PATIENCE_MS} ms waiting for: ${what}`);
+    const result = await condition();
+    if (result) return result;
+    if (Date.now() > deadline)
+      throw new Error(`timed out after ${TIMEOUT_MS} ms waiting for: ${description}`);
     await new Promise((resolve) => setTimeout(resolve, 100));
   }
 }
@@ -28,7 +29,7 @@ export async function until(what, isSo) {
 /** Returns ports that are currently free. They are not reserved. */
 export async function freePorts(count) {
   const servers = [];
-  for (let at = 0; at < count; at += 1) {
+  for (let index = 0; index < count; index += 1) {
     const server = createServer();
     await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve));
     servers.push(server);
@@ -39,9 +40,9 @@ export async function freePorts(count) {
 }
 
 /** Runs a kinfold command and returns its standard output. */
-export function run(...words) {
-  const { status, stdout, stderr } = spawnSync(KINFOLD, words, { encoding: 'utf8', env: {} });
-  if (status !== 0) throw new Error(`kinfold ${words.join(' ')}: ${stderr}`);
+export function run(...args) {
+  const { status, stdout, stderr } = spawnSync(KINFOLD, args, { encoding: 'utf8', env: {} });
+  if (status !== 0) throw new Error(`kinfold ${args.join(' ')}: ${stderr}`);
   return stdout.trim();
 }
 
@@ -50,35 +51,35 @@ export function run(...words) {
  * tree instead of the binary, so that edits need no rebuild.
  */
 export async function start({ count = 3, access = '' } = {}) {
-  const folder = mkdtempSync(join(tmpdir(), 'kinfold-console-'));
+  const directory = mkdtempSync(join(tmpdir(), 'kinfold-console-'));
   const ports = await freePorts(count);
   const seeds = JSON.stringify(ports.map((port) => `127.0.0.1:${port}`));
   const nodes = [];
-  const fronts = [];
-  for (const [place, port] of ports.entries()) {
-    const name = 'abcdefgh'[place];
-    const config = join(folder, `${name}.toml`);
+  const proxies = [];
+  for (const [index, port] of ports.entries()) {
+    const name = 'abcdefgh'[index];
+    const config = join(directory, `${name}.toml`);
     const node = `[node]\nname = "${name}"\nlisten = "127.0.0.1:${port}"\nseeds = ${seeds}\n`;
-    writeFileSync(config, `${node}data_dir = "${join(folder, name)}"\nlog = "warn"\n${access}`);
-    const program = spawn(KINFOLD, ['serve', '--config', config], {
+    writeFileSync(config, `${node}data_dir = "${join(directory, name)}"\nlog = "warn"\n${access}`);
+    const child = spawn(KINFOLD, ['serve', '--config', config], {
       stdio: ['ignore', 'inherit', 'inherit'],
       env: {},
     });
-    nodes.push({ name, process: program, url: `http://127.0.0.1:${port}` });
+    nodes.push({ name, process: child, url: `http://127.0.0.1:${port}` });
   }
   for (const node of nodes) {
     await until(`node ${node.name} is ready`, async () => {
-      const answer = await fetch(`${node.url}/readyz`).catch(() => null);
-      return answer?.ok;
+      const response = await fetch(`${node.url}/readyz`).catch(() => null);
+      return response?.ok;
     });
     node.page = node.url;
     if (process.env.CONSOLE_SOURCES) {
-      const front = await serve(node.url);
-      fronts.push(front);
-      node.page = `http://127.0.0.1:${front.address().port}`;
+      const proxy = await serve(node.url);
+      proxies.push(proxy);
+      node.page = `http://127.0.0.1:${proxy.address().port}`;
     }
   }
-  const end = (node) =>
+  const kill = (node) =>
     new Promise((resolve) => {
       if (node.process.exitCode !== null || node.process.signalCode !== null) return resolve(null);
       node.process.on('exit', resolve);
@@ -86,35 +87,37 @@ export async function start({ count = 3, access = '' } = {}) {
     });
   return {
     nodes,
-    directory: folder,
-    kill: end,
+    directory,
+    kill,
     async stop() {
-      await Promise.all(nodes.map(end));
-      for (const front of fronts) {
-        front.closeAllConnections();
-        front.close();
+      await Promise.all(nodes.map(kill));
+      for (const proxy of proxies) {
+        proxy.closeAllConnections();
+        proxy.close();
       }
-      rmSync(folder, { recursive: true, force: true });
+      rmSync(directory, { recursive: true, force: true });
     },
   };
 }
 
 /** Sends a request directly to a node. Throws unless the status is 2xx or 300 (siblings). */
 export async function send(node, method, path, body, headers = {}) {
-  const text = body === undefined || typeof body === 'string' || body instanceof Uint8Array;
-  const answer = await fetch(`${node.url}/${path}`, {
+  const isRaw = body === undefined || typeof body === 'string' || body instanceof Uint8Array;
+  const response = await fetch(`${node.url}/${path}`, {
     method,
-    body: text ? body : JSON.stringify(body),
+    body: isRaw ? body : JSON.stringify(body),
     headers: { 'Content-Type': 'application/json', ...headers },
   });
-  if (!answer.ok && answer.status !== 300) {
-    throw new Error(`${method} ${path}: ${answer.status} ${(await answer.text()).slice(0, 500)}`);
+  if (!response.ok && response.status !== 300) {
+    throw new Error(
+      `${method} ${path}: ${response.status} ${(await response.text()).slice(0, 500)}`,
+    );
   }
-  return answer;
+  return response;
 }
 
 /** Waits until all nodes are up, rebalancing is complete and no partition is under-replicated. */
-export function settled({ nodes }) {
+export function waitUntilHealthy({ nodes }) {
   return until('the cluster is healthy', async () => {
     const states = await Promise.all(
       nodes.map(async (node) => (await send(node, 'GET', 'v1/cluster')).json()),

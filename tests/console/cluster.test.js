@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
 import { launch, open, tabTo } from './browser.js';
-import { send, settled, start, until } from './cluster.js';
+import { send, waitUntilHealthy, start, until } from './cluster.js';
 
 let cluster;
 let browser;
@@ -12,7 +12,7 @@ before(async () => {
   cluster = await start();
   browser = await launch();
   [a] = cluster.nodes;
-  await settled(cluster);
+  await waitUntilHealthy(cluster);
   await send(a, 'PUT', 'v1/tables/raw', {});
 });
 
@@ -23,9 +23,9 @@ after(async () => {
 
 test('console files are served with a restrictive Content Security Policy', async () => {
   for (const path of ['console', 'console/main.js', 'console/style.css']) {
-    const answer = await fetch(`${a.page}/${path}`);
-    assert.equal(answer.status, 200);
-    assert.match(answer.headers.get('content-security-policy'), /^default-src 'none'; /u);
+    const response = await fetch(`${a.page}/${path}`);
+    assert.equal(response.status, 200);
+    assert.match(response.headers.get('content-security-policy'), /^default-src 'none'; /u);
   }
   assert.equal((await fetch(`${a.page}/console/nothing.js`)).status, 404);
 });
@@ -50,49 +50,49 @@ test('a hidden tab stops polling', async () => {
   const { page, check } = await open(browser, a);
   await page.getByText('All 3 nodes are up.').first().waitFor();
   // Each poll starts with a request for the cluster status.
-  let rounds = 0;
-  page.on('request', (request) => (rounds += request.url().endsWith('/v1/cluster') ? 1 : 0));
+  let pollCount = 0;
+  page.on('request', (request) => (pollCount += request.url().endsWith('/v1/cluster') ? 1 : 0));
   const hide = (isHidden) =>
     page.evaluate((value) => {
       Object.defineProperty(document, 'hidden', { value, configurable: true });
       document.dispatchEvent(new Event('visibilitychange'));
     }, isHidden);
-  await until('the visible tab polls', () => rounds > 0);
+  await until('the visible tab polls', () => pollCount > 0);
   await hide(true);
-  rounds = 0;
+  pollCount = 0;
   // Wait for two polling intervals. A slow machine cannot make this assertion fail.
   await page.waitForTimeout(5_000);
-  assert.equal(rounds, 0);
+  assert.equal(pollCount, 0);
   await hide(false);
-  await until('polling resumes', () => rounds > 0);
+  await until('polling resumes', () => pollCount > 0);
   await check();
 });
 
 test('a failed node is shown as down, and its console links to the other nodes', async () => {
   const [, b, c] = cluster.nodes;
-  const seen = await open(browser, a);
-  const left = await open(browser, c);
-  await left.page.getByText('All 3 nodes are up.').first().waitFor();
+  const survivor = await open(browser, a);
+  const failed = await open(browser, c);
+  await failed.page.getByText('All 3 nodes are up.').first().waitFor();
   await cluster.kill(c);
-  await seen.page.getByText('c is down; 2 of 3 nodes are up.').first().waitFor();
-  const row = seen.page
+  await survivor.page.getByText('c is down; 2 of 3 nodes are up.').first().waitFor();
+  const row = survivor.page
     .getByRole('table', { name: 'Nodes', exact: true })
     .getByRole('row')
     .filter({ hasText: 'down' });
   assert.equal(await row.count(), 1);
-  const alert = left.page.getByRole('alert');
+  const alert = failed.page.getByRole('alert');
   await alert.getByText('The request did not reach the node').first().waitFor();
   const link = alert.getByRole('link', { name: 'Node b' }).first();
   assert.equal(await link.getAttribute('href'), `${b.url}/console#/cluster`);
 
   // Reads and writes still succeed with one node down.
-  await seen.page.goto(`${a.page}/console#/tables/raw`);
-  await seen.page.getByRole('button', { name: 'Create item…' }).click();
-  const dialog = seen.page.getByRole('dialog');
+  await survivor.page.goto(`${a.page}/console#/tables/raw`);
+  await survivor.page.getByRole('button', { name: 'Create item…' }).click();
+  const dialog = survivor.page.getByRole('dialog');
   await dialog.getByLabel('Key', { exact: true }).fill('still');
   await dialog.getByLabel('Value').fill('"here"');
   await dialog.getByRole('button', { name: 'Save' }).click();
-  await seen.page.getByText('Single value, no conflict').first().waitFor();
-  await seen.check();
-  await left.check();
+  await survivor.page.getByText('Single value, no conflict').first().waitFor();
+  await survivor.check();
+  await failed.check();
 });

@@ -3,23 +3,23 @@ import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { after, before, test } from 'node:test';
-import { barriers, launch } from './browser.js';
-import { freePorts, PATIENCE_MS, ROOT, send, settled, start, until } from './cluster.js';
+import { accessibilityViolations, launch } from './browser.js';
+import { freePorts, TIMEOUT_MS, ROOT, send, waitUntilHealthy, start, until } from './cluster.js';
 
 let cluster;
 let browser;
 let server;
-let site;
+let origin;
 
 before(async () => {
   const [port] = await freePorts(1);
-  site = `http://127.0.0.1:${port}`;
-  cluster = await start({ access: `[access]\norigins = ["${site}"]\n` });
+  origin = `http://127.0.0.1:${port}`;
+  cluster = await start({ access: `[access]\norigins = ["${origin}"]\n` });
   const env = { PORT: port, KINFOLD_ENDPOINT: cluster.nodes.map(({ url }) => url).join() };
   server = spawn(process.execPath, [`${ROOT}examples/editor/serve.mjs`], { env });
   await once(server.stdout, 'data');
   browser = await launch();
-  await settled(cluster);
+  await waitUntilHealthy(cluster);
 });
 
 after(async () => {
@@ -28,15 +28,15 @@ after(async () => {
   await cluster?.stop();
 });
 
-async function windowOn(note) {
+async function openEditor(note) {
   const context = await browser.newContext();
-  context.setDefaultTimeout(PATIENCE_MS);
+  context.setDefaultTimeout(TIMEOUT_MS);
   const page = await context.newPage();
   const errors = [];
   page.on('pageerror', (error) => errors.push(error));
-  await page.goto(`${site}/?note=${note}`);
+  await page.goto(`${origin}/?note=${note}`);
   const area = page.getByRole('textbox');
-  const expectStatus = (words) => page.getByRole('status').getByText(words).waitFor();
+  const expectStatus = (message) => page.getByRole('status').getByText(message).waitFor();
   await expectStatus(/^Saved$/u);
   return {
     page,
@@ -56,10 +56,10 @@ async function windowOn(note) {
 }
 
 test('a save retried after a lost response is applied once', async () => {
-  const ann = await windowOn('lost');
+  const ann = await openEditor('lost');
   const path = 'v1/tables/texts/items/lost';
   // In the second case, another client writes through the same node before the editor retries.
-  for (const [letter, other, shown] of [
+  for (const [character, concurrentEdit, expected] of [
     ['a', null, 'a'],
     ['b', { at: 0, insert: '> ' }, '> ab'],
   ]) {
@@ -69,22 +69,23 @@ test('a save retried after a lost response is applied once', async () => {
       isLost = true;
       await route.fetch();
       const node = { url: new URL(route.request().url()).origin };
-      if (other) await send(node, 'POST', `${path}/operations`, other, { 'Idempotency-Key': 'k' });
+      if (concurrentEdit)
+        await send(node, 'POST', `${path}/operations`, concurrentEdit, { 'Idempotency-Key': 'k' });
       return route.abort();
     });
-    await ann.type('End', letter);
+    await ann.type('End', character);
     await until('the response is dropped', () => isLost);
-    await ann.expectText(shown);
+    await ann.expectText(expected);
   }
   await ann.type('End', 'c');
-  await (await windowOn('lost')).expectText('> abc');
+  await (await openEditor('lost')).expectText('> abc');
 });
 
 test('concurrent edits merge, including offline edits during a node failure', async () => {
-  const [ann, bob] = [await windowOn('shopping'), await windowOn('shopping')];
+  const [ann, bob] = [await openEditor('shopping'), await openEditor('shopping')];
   await ann.type('End', 'buy tea');
   await bob.expectText('buy tea');
-  assert.deepEqual(await barriers(bob.page), []);
+  assert.deepEqual(await accessibilityViolations(bob.page), []);
 
   await Promise.all([ann.type('Home', 'Please '), bob.type('End', ' and milk')]);
   for (const window of [ann, bob]) await window.expectText('Please buy tea and milk');

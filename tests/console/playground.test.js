@@ -4,9 +4,9 @@ import { readFileSync } from 'node:fs';
 import { after, before, test } from 'node:test';
 import { join } from 'node:path';
 import { launch, open } from './browser.js';
-import { ROOT, send, settled, start, until } from './cluster.js';
+import { ROOT, send, waitUntilHealthy, start, until } from './cluster.js';
 
-const module = (name) => join(ROOT, 'reconcilers/prebuilt', `${name}.wasm`);
+const modulePath = (name) => join(ROOT, 'reconcilers/prebuilt', `${name}.wasm`);
 let cluster;
 let browser;
 let a;
@@ -15,7 +15,7 @@ before(async () => {
   cluster = await start();
   browser = await launch();
   [a] = cluster.nodes;
-  await settled(cluster);
+  await waitUntilHealthy(cluster);
   await send(a, 'PUT', 'v1/tables/carts', { reconciler: 'cart-union' });
   for (const node of cluster.nodes) {
     await until('all nodes know the table', async () => {
@@ -33,7 +33,7 @@ after(async () => {
 });
 
 /** Simulates dragging and dropping a file. */
-async function drop(page, path) {
+async function dropFile(page, path) {
   const dropped = await page.evaluateHandle(
     (bytes) => {
       const transfer = new DataTransfer();
@@ -45,7 +45,7 @@ async function drop(page, path) {
   await page.getByText('or drop it here').dispatchEvent('drop', { dataTransfer: dropped });
 }
 
-async function choose(page, path) {
+async function selectFile(page, path) {
   await page.getByLabel('Module file (.wasm)').setInputFiles(path);
 }
 
@@ -53,7 +53,7 @@ test('a missing or invalid module file is rejected before upload', async () => {
   const { page, check } = await open(browser, a, '#/playground');
   await page.getByRole('button', { name: 'Start dry run' }).click();
   await page.getByRole('alert').getByText('Choose a module first').waitFor();
-  await choose(page, join(ROOT, 'README.md'));
+  await selectFile(page, join(ROOT, 'README.md'));
   await page.getByRole('alert').getByText('README.md is not a WebAssembly file').waitFor();
   assert.equal(await page.getByRole('button', { name: 'Upload module…' }).count(), 0);
   await check();
@@ -63,7 +63,7 @@ test('a dry run without any table shows an error', async () => {
   const { page, check } = await open(browser, a);
   await page.route('**/v1/tables', (route) => route.fulfill({ json: { tables: [] } }));
   await page.getByRole('link', { name: 'Playground' }).click();
-  await choose(page, module('lww'));
+  await selectFile(page, modulePath('lww'));
   await page.getByRole('button', { name: 'Start dry run' }).click();
   await page.getByRole('alert').getByText('A dry run needs a table').waitFor();
   await check();
@@ -71,15 +71,15 @@ test('a dry run without any table shows an error', async () => {
 
 test('a module that violates a law is rejected with a counterexample', async () => {
   const { page, check } = await open(browser, a, '#/playground');
-  await drop(page, module('test/mistakes/sum'));
+  await dropFile(page, modulePath('test/mistakes/sum'));
   await page.getByRole('button', { name: 'Start dry run' }).click();
   await page.getByRole('heading', { name: 'Law check' }).waitFor();
   await page.getByText('failed: not idempotent').waitFor();
-  const figures = page.getByRole('figure');
-  assert.equal(await figures.count(), 2);
-  assert.match(await figures.nth(0).innerText(), /all at once\s+fold/u);
-  assert.match(await figures.nth(1).innerText(), /with a twice\s+fold/u);
-  assert.equal(await figures.nth(1).locator('ul ul li').count(), 2);
+  const trees = page.getByRole('figure');
+  assert.equal(await trees.count(), 2);
+  assert.match(await trees.nth(0).innerText(), /all at once\s+fold/u);
+  assert.match(await trees.nth(1).innerText(), /with a twice\s+fold/u);
+  assert.equal(await trees.nth(1).locator('ul ul li').count(), 2);
 
   await page.getByRole('button', { name: 'Upload module…' }).click();
   const dialog = page.getByRole('dialog', { name: 'Upload this module?' });
@@ -98,7 +98,7 @@ test('a module that violates a law is rejected with a counterexample', async () 
 
 test('a module can be dry-run, uploaded, monitored and rolled back', async () => {
   const { page, check } = await open(browser, a, '#/playground');
-  await choose(page, module('lww'));
+  await selectFile(page, modulePath('lww'));
   await page.getByRole('button', { name: 'Start dry run' }).click();
   await page.getByText('1 item tested: 1 would change.').waitFor();
   const example = page.getByRole('listitem').filter({ hasText: 'Current result' });
@@ -116,7 +116,11 @@ test('a module can be dry-run, uploaded, monitored and rolled back', async () =>
   // The new module changes read results, so assigning it needs confirmation.
   await dialog.getByText('Current result').waitFor();
   await dialog.getByText('Uploaded the module, but did not assign it to carts').waitFor();
-  assert.doesNotMatch(await dialog.innerText(), /confirm=/u, 'a button replaces the ?confirm= instructions');
+  assert.doesNotMatch(
+    await dialog.innerText(),
+    /confirm=/u,
+    'a button replaces the ?confirm= instructions',
+  );
   await dialog.getByRole('button', { name: 'Upload anyway' }).click();
   await page.getByRole('heading', { level: 1, name: 'cart-merge' }).waitFor();
   await page.getByText('No failures').waitFor();
@@ -124,19 +128,19 @@ test('a module can be dry-run, uploaded, monitored and rolled back', async () =>
 
   // Upload a second version, then roll back to the first.
   await page.getByRole('link', { name: 'Playground' }).first().click();
-  await choose(page, module('cart-union'));
+  await selectFile(page, modulePath('cart-union'));
   await page.getByRole('button', { name: 'Upload module…' }).click();
   await dialog.getByLabel('Name').fill('cart-merge');
   await dialog.getByText('will take effect on all nodes for: carts.').waitFor();
   await dialog.getByRole('button', { name: 'Upload', exact: true }).click();
   await dialog.getByRole('button', { name: 'Upload anyway' }).click();
-  const back = page.getByRole('button', { name: /^Roll back…/u });
-  await back.waitFor();
-  const [, earlier] = /\((\w+)\)/u.exec(await back.getAttribute('aria-label'));
-  await back.click();
+  const rollbackButton = page.getByRole('button', { name: /^Roll back…/u });
+  await rollbackButton.waitFor();
+  const [, previousDigest] = /\((\w+)\)/u.exec(await rollbackButton.getAttribute('aria-label'));
+  await rollbackButton.click();
   await page.getByRole('dialog').getByRole('button', { name: 'Roll back' }).click();
   await page.getByRole('button', { name: 'Roll back anyway' }).click();
-  const current = page.getByRole('row').filter({ hasText: earlier });
+  const current = page.getByRole('row').filter({ hasText: previousDigest });
   await current.getByText('current').waitFor();
   await check();
 });
@@ -145,7 +149,7 @@ test('a dry run can be stopped', async () => {
   const { page, check } = await open(browser, a, '#/playground?table=carts');
   // Stall the request so that the dry run cannot finish.
   await page.route('**/dry-run*', () => {});
-  await choose(page, module('lww'));
+  await selectFile(page, modulePath('lww'));
   await page.getByRole('button', { name: 'Start dry run' }).click();
   await page.getByRole('button', { name: 'Stop' }).click();
   await page.getByText('Stopped. Nothing was changed.').waitFor();

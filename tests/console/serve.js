@@ -9,13 +9,13 @@ import { createServer, request } from 'node:http';
 import { extname } from 'node:path';
 import { fileURLToPath } from 'node:url';
 
-const FOLDER = new URL('../../src/api/console/', import.meta.url);
-const RUST = new URL('../../src/api/console.rs', import.meta.url);
-const TYPES = { '.html': 'text/html', '.js': 'text/javascript', '.css': 'text/css' };
+const CONSOLE_DIR = new URL('../../src/api/console/', import.meta.url);
+const RUST_SOURCE = new URL('../../src/api/console.rs', import.meta.url);
+const CONTENT_TYPES = { '.html': 'text/html', '.js': 'text/javascript', '.css': 'text/css' };
 
 /** Reads the Content Security Policy from the Rust source, so that it also applies here. */
-async function policy() {
-  const source = await readFile(RUST, 'utf8');
+async function readPolicy() {
+  const source = await readFile(RUST_SOURCE, 'utf8');
   const [, text = ''] = /POLICY[^"]*"([^"]*)"/u.exec(source) ?? [];
   return text.replace(/\\\n\s*/gu, '');
 }
@@ -26,29 +26,33 @@ async function policy() {
  * @returns {Promise<import('node:http').Server>}
  */
 export async function serve(node, port = 0) {
-  const security = await policy();
-  const server = createServer(async (asked, answer) => {
-    const path = new URL(asked.url ?? '/', 'http://here').pathname;
+  const policy = await readPolicy();
+  const server = createServer(async (incoming, response) => {
+    const path = new URL(incoming.url ?? '/', 'http://here').pathname;
     if (path === '/console' || path.startsWith('/console/')) {
       const name = path.split('/')[2] ?? 'index.html';
       try {
-        const bytes = await readFile(new URL(name, FOLDER));
-        const type = `${TYPES[extname(name)]}; charset=utf-8`;
-        answer.writeHead(200, { 'Content-Type': type, 'Content-Security-Policy': security });
-        answer.end(bytes);
+        const bytes = await readFile(new URL(name, CONSOLE_DIR));
+        const type = `${CONTENT_TYPES[extname(name)]}; charset=utf-8`;
+        response.writeHead(200, { 'Content-Type': type, 'Content-Security-Policy': policy });
+        response.end(bytes);
       } catch {
-        answer.writeHead(404).end();
+        response.writeHead(404).end();
       }
       return;
     }
-    const { method, headers } = asked;
-    const passed = request(new URL(asked.url ?? '/', node), { method, headers }, (got) => {
-      answer.writeHead(got.statusCode ?? 502, got.headers);
-      got.pipe(answer);
-    });
-    passed.on('error', () => answer.destroy());
-    answer.on('close', () => passed.destroy());
-    asked.pipe(passed);
+    const { method, headers } = incoming;
+    const upstream = request(
+      new URL(incoming.url ?? '/', node),
+      { method, headers },
+      (upstreamResponse) => {
+        response.writeHead(upstreamResponse.statusCode ?? 502, upstreamResponse.headers);
+        upstreamResponse.pipe(response);
+      },
+    );
+    upstream.on('error', () => response.destroy());
+    response.on('close', () => upstream.destroy());
+    incoming.pipe(upstream);
   });
   await new Promise((resolve) => server.listen(port, '127.0.0.1', () => resolve(null)));
   return server;

@@ -1,8 +1,8 @@
 /** Tests the pages for tables, items, indexes and change feeds. */
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
-import { barriers, launch, open, tabTo } from './browser.js';
-import { send, settled, start, until } from './cluster.js';
+import { accessibilityViolations, launch, open, tabTo } from './browser.js';
+import { send, waitUntilHealthy, start, until } from './cluster.js';
 
 let cluster;
 let browser;
@@ -14,7 +14,7 @@ before(async () => {
   cluster = await start();
   browser = await launch();
   [a, b] = cluster.nodes;
-  await settled(cluster);
+  await waitUntilHealthy(cluster);
   const tables = {
     raw: {},
     sorted: { sort_keys: true },
@@ -28,8 +28,8 @@ before(async () => {
   }
   for (const node of cluster.nodes) {
     await until('all nodes know the tables', async () => {
-      const { tables: known } = await (await send(node, 'GET', 'v1/tables')).json();
-      return known.length === Object.keys(tables).length;
+      const { tables: listed } = await (await send(node, 'GET', 'v1/tables')).json();
+      return listed.length === Object.keys(tables).length;
     });
   }
 });
@@ -39,24 +39,24 @@ after(async () => {
   await cluster?.stop();
 });
 
-const item = (table, key) => `v1/tables/${table}/items/${encodeURIComponent(key)}`;
+const itemPath = (table, key) => `v1/tables/${table}/items/${encodeURIComponent(key)}`;
 
 test('editing a strict item fails after a concurrent write', async () => {
-  await send(a, 'PUT', item('locks', 'door'), { by: 'Ada' });
+  await send(a, 'PUT', itemPath('locks', 'door'), { by: 'Ada' });
   const { page, check } = await open(browser, b, '#/tables/locks/items/door');
   await page.getByText('Latest committed value').first().waitFor();
   await page.getByRole('button', { name: 'Edit…' }).click();
   await page.getByLabel('Value').fill('{"by": "me"}');
-  await send(a, 'PUT', item('locks', 'door'), { by: 'Bob' });
+  await send(a, 'PUT', itemPath('locks', 'door'), { by: 'Bob' });
   await page.getByRole('button', { name: 'Save', exact: true }).click();
   await page.getByText('Another client changed the item.').waitFor();
-  const kept = await (await send(a, 'GET', item('locks', 'door'))).json();
-  assert.deepEqual(kept, { by: 'Bob' });
+  const stored = await (await send(a, 'GET', itemPath('locks', 'door'))).json();
+  assert.deepEqual(stored, { by: 'Bob' });
   await check();
 });
 
 test('tables and items can be navigated with the keyboard and the back button', async () => {
-  await send(a, 'PUT', item('raw', 'alice'), { name: 'Alice' });
+  await send(a, 'PUT', itemPath('raw', 'alice'), { name: 'Alice' });
   const { page, check } = await open(browser, a);
   await tabTo(page, page.getByRole('link', { name: 'Tables' }));
   await page.keyboard.press('Enter');
@@ -100,7 +100,7 @@ test('HTML and invisible characters in keys and values are escaped', async () =>
     const put = { table: 'raw', partition_key: key, value: `${MARKUP}<b>${key}` };
     await send(a, 'POST', 'v1/batch', { requests: [{ put }] });
   }
-  await send(a, 'PUT', item('raw', 'page'), MARKUP, { 'Content-Type': 'text/html' });
+  await send(a, 'PUT', itemPath('raw', 'page'), MARKUP, { 'Content-Type': 'text/html' });
   const { page, check } = await open(browser, a, '#/tables/raw');
   const table = page.getByRole('table', { name: 'Items in raw' });
   await page
@@ -112,8 +112,8 @@ test('HTML and invisible characters in keys and values are escaped', async () =>
   const links = table.getByRole('link');
   const count = await links.count();
   assert.equal(count >= keys.length, true);
-  for (let place = 0; place < count; place += 1) {
-    const link = links.nth(place);
+  for (let index = 0; index < count; index += 1) {
+    const link = links.nth(index);
     await link.waitFor();
     const name = await link.textContent();
     await link.click();
@@ -131,13 +131,13 @@ test('HTML and invisible characters in keys and values are escaped', async () =>
 });
 
 test('siblings are listed with their origin and can be resolved', async () => {
-  await send(a, 'PUT', item('raw', 'note'), { text: 'left' });
-  await send(b, 'PUT', item('raw', 'note'), { text: 'right' });
+  await send(a, 'PUT', itemPath('raw', 'note'), { text: 'left' });
+  await send(b, 'PUT', itemPath('raw', 'note'), { text: 'right' });
   const { page, check } = await open(browser, a, '#/tables/raw/items/note');
   await page.getByText('Conflict: the table has no reconciler').first().waitFor();
-  const versions = page.getByRole('listitem').filter({ hasText: 'Written via' });
-  assert.equal(await versions.count(), 2);
-  await versions
+  const siblings = page.getByRole('listitem').filter({ hasText: 'Written via' });
+  assert.equal(await siblings.count(), 2);
+  await siblings
     .filter({ hasText: 'right' })
     .getByRole('button', { name: 'Resolve with this value…' })
     .click();
@@ -156,7 +156,7 @@ test('siblings are listed with their origin and can be resolved', async () => {
   assert.match(await dialog.getByLabel('Value').inputValue(), /12345678901234567890/u);
   await page.keyboard.press('Escape');
   await dialog.waitFor({ state: 'detached' });
-  assert.equal((await send(b, 'GET', item('raw', 'note'))).status, 200);
+  assert.equal((await send(b, 'GET', itemPath('raw', 'note'))).status, 200);
 
   await page.getByRole('button', { name: 'Delete…' }).click();
   await page.getByRole('dialog').getByRole('button', { name: 'Delete' }).click();
@@ -165,11 +165,11 @@ test('siblings are listed with their origin and can be resolved', async () => {
 });
 
 test('items are paginated and can be searched by key prefix', async () => {
-  const requests = Array.from({ length: 120 }, (_, place) => ({
+  const requests = Array.from({ length: 120 }, (_, index) => ({
     put: {
       table: 'many',
-      partition_key: `${place % 40 === 0 ? 'rare' : 'user'}-${place}`,
-      value: place,
+      partition_key: `${index % 40 === 0 ? 'rare' : 'user'}-${index}`,
+      value: index,
     },
   }));
   await send(a, 'POST', 'v1/batch', { requests });
@@ -246,7 +246,7 @@ test('operations can be applied to a data type', async () => {
 });
 
 test('a long value is truncated until it is expanded', async () => {
-  await send(a, 'PUT', item('raw', 'long'), { text: 'lorem ipsum '.repeat(80_000) });
+  await send(a, 'PUT', itemPath('raw', 'long'), { text: 'lorem ipsum '.repeat(80_000) });
   const { page, check } = await open(browser, a, '#/tables/raw/items/long');
   const value = page.locator('pre').first();
   await value.waitFor();
@@ -263,11 +263,11 @@ test('the change feed updates live and catches up after a pause', async () => {
   const { page, check } = await open(browser, b, '#/tables/baskets/changes');
   await page.getByText('No changes yet').waitFor();
   const list = page.getByRole('list', { name: 'Changes, newest first' });
-  await send(a, 'PUT', item('baskets', 'carla'), { nut: 1 });
+  await send(a, 'PUT', itemPath('baskets', 'carla'), { nut: 1 });
   await list.getByRole('link', { name: 'carla' }).waitFor();
   await page.getByRole('button', { name: 'Pause' }).click();
   await page.getByText('Paused').waitFor();
-  await send(a, 'PUT', item('baskets', 'dora'), { nut: 1 });
+  await send(a, 'PUT', itemPath('baskets', 'dora'), { nut: 1 });
   await page.getByRole('button', { name: 'Resume' }).click();
   await list.getByRole('link', { name: 'dora' }).waitFor();
   await check();
@@ -296,32 +296,38 @@ test('a rejected transaction names the failed condition and can be retried', asy
   await page.getByRole('button', { name: 'Run transaction…' }).click();
   await page.getByRole('button', { name: 'Run', exact: true }).click();
   await page.getByText('Nothing was changed. Request 2:').waitFor();
-  assert.deepEqual(await barriers(page), []);
-  await send(b, 'PUT', item('locks', 'other'), {});
+  assert.deepEqual(await accessibilityViolations(page), []);
+  await send(b, 'PUT', itemPath('locks', 'other'), {});
   await page.getByRole('button', { name: 'Run', exact: true }).click();
   await page.getByRole('link', { name: 'one', exact: true }).waitFor();
   await page.close();
 });
 
 test('a DynamoDB table is read-only and its indexes can be queried', async () => {
-  const ask = (operation, request) =>
+  const callDynamoDb = (operation, request) =>
     fetch(a.url, {
       method: 'POST',
-      headers: { 'Content-Type': 'application/json', 'X-Amz-Target': `DynamoDB_20120810.${operation}` },
+      headers: {
+        'Content-Type': 'application/json',
+        'X-Amz-Target': `DynamoDB_20120810.${operation}`,
+      },
       body: JSON.stringify({ TableName: 'orders', ...request }),
     });
   const hash = (AttributeName) => [{ AttributeName, KeyType: 'HASH' }];
-  await ask('CreateTable', {
+  await callDynamoDb('CreateTable', {
     KeySchema: hash('id'),
-    AttributeDefinitions: ['id', 'zip'].map((AttributeName) => ({ AttributeName, AttributeType: 'S' })),
+    AttributeDefinitions: ['id', 'zip'].map((AttributeName) => ({
+      AttributeName,
+      AttributeType: 'S',
+    })),
     GlobalSecondaryIndexes: [
       { IndexName: 'by_zip', KeySchema: hash('zip'), Projection: { ProjectionType: 'ALL' } },
     ],
     BillingMode: 'PAY_PER_REQUEST',
   });
-  await ask('PutItem', { Item: { id: { S: 'first' }, zip: { S: '1010' } } });
+  await callDynamoDb('PutItem', { Item: { id: { S: 'first' }, zip: { S: '1010' } } });
   await until('the index has the item', async () => {
-    return (await (await ask('Scan', { IndexName: 'by_zip' })).json()).Count === 1;
+    return (await (await callDynamoDb('Scan', { IndexName: 'by_zip' })).json()).Count === 1;
   });
   const { page, check } = await open(browser, a, '#/tables/orders');
   await page.getByRole('link', { name: 'first' }).waitFor();
@@ -330,13 +336,13 @@ test('a DynamoDB table is read-only and its indexes can be queried', async () =>
   await page.getByLabel('Value').fill('1010');
   await page.getByRole('button', { name: 'Query' }).click();
   await page.getByRole('link', { name: 'first' }).waitFor();
-  assert.deepEqual(await barriers(page), []);
+  assert.deepEqual(await accessibilityViolations(page), []);
   await check();
 });
 
 test('every view is accessible and fits desktop and mobile screens', async () => {
-  await send(a, 'PUT', item('raw', 'two'), { text: 'left' });
-  await send(b, 'PUT', item('raw', 'two'), { text: 'right' });
+  await send(a, 'PUT', itemPath('raw', 'two'), { text: 'left' });
+  await send(b, 'PUT', itemPath('raw', 'two'), { text: 'right' });
   const views = {
     '#/cluster?table=raw&key=two': 'Preference list',
     '#/tables': 'Tables',
@@ -346,9 +352,9 @@ test('every view is accessible and fits desktop and mobile screens', async () =>
     '#/playground': 'Modules',
     '#/playground/cart-union': 'Versions',
   };
-  const desk = { colorScheme: 'light' };
-  const phone = { colorScheme: 'dark', viewport: { width: 400, height: 800 } };
-  for (const options of [desk, phone]) {
+  const desktop = { colorScheme: 'light' };
+  const mobile = { colorScheme: 'dark', viewport: { width: 400, height: 800 } };
+  for (const options of [desktop, mobile]) {
     for (const [hash, table] of Object.entries(views)) {
       const { page, check } = await open(browser, a, hash, options);
       await page
@@ -356,9 +362,9 @@ test('every view is accessible and fits desktop and mobile screens', async () =>
         .getByRole('rowheader')
         .first()
         .waitFor();
-      assert.deepEqual(await barriers(page), [], hash);
-      const excess = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
-      assert.equal(excess, 0, `${hash} is wider than the screen`);
+      assert.deepEqual(await accessibilityViolations(page), [], hash);
+      const overflow = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
+      assert.equal(overflow, 0, `${hash} is wider than the screen`);
       await check();
     }
   }

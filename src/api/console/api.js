@@ -9,7 +9,7 @@ import { parse } from './json.js';
 /** @typedef {import('./types.js').Member} Member */
 
 /** The `sessionStorage` entry for the access key, which is cleared when the tab closes. */
-const KEY = 'kinfold-key';
+const ACCESS_KEY_ENTRY = 'kinfold-key';
 /** Holds the access key if the browser blocks `sessionStorage`. */
 let keyInMemory = '';
 
@@ -19,9 +19,10 @@ const ADVICE = /** @type {{ [code: string]: string }} */ ({
   unauthenticated: 'Enter a valid access key.',
   expired: 'This access key has expired. Ask your administrator for a new one.',
   revoked: 'This access key was revoked. Ask your administrator for a new one.',
-  cross_site: 'Open the console at the node’s own address, or add this origin to origins in [access].',
+  cross_site:
+    'Open the console at the node’s own address, or add this origin to origins in [access].',
   wrong_host: 'Open the console on localhost, or add this host to hosts in [access].',
-  invalid_cursor: 'Start again from the first page.',
+  invalid_cursor: 'InitialFields again from the first page.',
   cursor_expired: 'The changes after this cursor are no longer retained. Restart the change feed.',
   precondition_failed: 'Another client changed the item. Read it again, then retry.',
   quorum_unmet: 'Too few replicas responded. Check the Cluster page for nodes that are down.',
@@ -37,7 +38,7 @@ const ADVICE = /** @type {{ [code: string]: string }} */ ({
 });
 
 /** Matches the `?confirm=` instructions in an error. The console shows a button instead. */
-const FOR_PROGRAMS = /; nothing was changed\..*\?confirm=.*$/su;
+const CONFIRM_INSTRUCTIONS = /; nothing was changed\..*\?confirm=.*$/su;
 
 /** A failed request. */
 export class Problem extends Error {
@@ -47,8 +48,8 @@ export class Problem extends Error {
    *   [member: string]: unknown }} document the error response body
    */
   constructor(status, document) {
-    const words = document.detail ?? document.title ?? `Received HTTP status ${status}.`;
-    super(words.replace(FOR_PROGRAMS, '.'));
+    const message = document.detail ?? document.title ?? `Received HTTP status ${status}.`;
+    super(message.replace(CONFIRM_INSTRUCTIONS, '.'));
     this.status = status;
     this.code = document.code ?? '';
     this.title = document.title ?? 'Request failed';
@@ -60,11 +61,12 @@ export class Problem extends Error {
     if (this.document.stored === 'maybe') {
       return 'The write may have succeeded. Read the item before you retry.';
     }
-    if (this.document.missing) return `Your access key needs the permission ${this.document.missing}.`;
+    if (this.document.missing)
+      return `Your access key needs the permission ${this.document.missing}.`;
     return ADVICE[this.code] ?? '';
   }
 
-  get wantsKey() {
+  get needsKey() {
     return this.status === 401;
   }
 }
@@ -77,7 +79,7 @@ export function isCancelled(error) {
 export const access = {
   get key() {
     try {
-      return sessionStorage.getItem(KEY) ?? keyInMemory;
+      return sessionStorage.getItem(ACCESS_KEY_ENTRY) ?? keyInMemory;
     } catch {
       return keyInMemory;
     }
@@ -86,8 +88,8 @@ export const access = {
   set key(key) {
     keyInMemory = key;
     try {
-      if (key) sessionStorage.setItem(KEY, key);
-      else sessionStorage.removeItem(KEY);
+      if (key) sessionStorage.setItem(ACCESS_KEY_ENTRY, key);
+      else sessionStorage.removeItem(ACCESS_KEY_ENTRY);
     } catch {
       // Storage is blocked, so the key lasts only until the page is reloaded.
     }
@@ -114,7 +116,7 @@ export const nodes = {
 /**
  * @typedef {{
  *   method?: string, headers?: { [name: string]: string }, body?: BodyInit | null,
- *   signal?: AbortSignal | null, fine?: number[],
+ *   signal?: AbortSignal | null, allowedStatuses?: number[],
  * }} Options `allowedStatuses` lists non-2xx statuses that are not treated as errors
  */
 
@@ -123,14 +125,17 @@ export const nodes = {
  * @param {string} path relative to the node's root, without a leading slash
  * @param {Options} [options]
  */
-export async function send(path, { method = 'GET', headers = {}, body, signal, fine = [] } = {}) {
+export async function send(
+  path,
+  { method = 'GET', headers = {}, body, signal, allowedStatuses = [] } = {},
+) {
   const { key } = access;
-  const shown = key ? { ...headers, Authorization: `Bearer ${key}` } : headers;
+  const requestHeaders = key ? { ...headers, Authorization: `Bearer ${key}` } : headers;
   /** @type {Response} */
   let response;
   try {
     // `no-store` keeps item values out of the browser's disk cache.
-    const request = { method, headers: shown, body: body ?? null, signal: signal ?? null };
+    const request = { method, headers: requestHeaders, body: body ?? null, signal: signal ?? null };
     response = await fetch(new URL(path, location.href), { ...request, cache: 'no-store' });
   } catch (error) {
     if (isCancelled(error)) throw error;
@@ -141,17 +146,19 @@ export async function send(path, { method = 'GET', headers = {}, body, signal, f
       ...(method === 'GET' ? {} : { stored: 'maybe' }),
     });
   }
-  if (response.ok || fine.includes(response.status)) return response;
-  throw new Problem(response.status, await told(response));
+  if (response.ok || allowedStatuses.includes(response.status)) return response;
+  throw new Problem(response.status, await readErrorBody(response));
 }
 
 /** @param {Response} response */
-async function told(response) {
+async function readErrorBody(response) {
   const text = await response.text().catch(() => '');
   try {
     return parse(text);
   } catch {
-    return { detail: `Received HTTP status ${response.status} from a server that is not a kinfold node.` };
+    return {
+      detail: `Received HTTP status ${response.status} from a server that is not a kinfold node.`,
+    };
   }
 }
 
@@ -161,7 +168,7 @@ async function told(response) {
  * @param {Options} [options]
  * @returns {Promise<any>}
  */
-export async function ask(path, options) {
+export async function fetchJson(path, options) {
   const response = await send(path, options);
   return parse(await response.text());
 }
@@ -174,9 +181,14 @@ export async function ask(path, options) {
  * @param {AbortSignal} [signal]
  * @returns {Promise<any>}
  */
-export function tell(method, path, document, signal) {
+export function sendJson(method, path, document, signal) {
   const headers = { 'Content-Type': 'application/json' };
-  return ask(path, { method, headers, body: JSON.stringify(document), signal: signal ?? null });
+  return fetchJson(path, {
+    method,
+    headers,
+    body: JSON.stringify(document),
+    signal: signal ?? null,
+  });
 }
 
 /**
@@ -185,23 +197,23 @@ export function tell(method, path, document, signal) {
  * @param {Options} options
  * @returns {AsyncGenerator<any>}
  */
-export async function* lines(path, options) {
+export async function* streamJsonLines(path, options) {
   const headers = { ...options.headers, Accept: 'application/x-ndjson' };
   const response = await send(path, { ...options, headers });
   const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
   if (!reader) return;
   /** @type {string[]} the chunks of the current, incomplete line */
-  let begun = [];
+  let partialLine = [];
   try {
     for (;;) {
       const { done, value } = await reader.read();
       const [first = '', ...others] = done ? ['', ''] : value.split('\n');
-      begun.push(first);
+      partialLine.push(first);
       if (others.length === 0) continue;
       const last = others.pop() ?? '';
-      for (const line of [begun.join(''), ...others]) if (line) yield parse(line);
+      for (const line of [partialLine.join(''), ...others]) if (line) yield parse(line);
       if (done) return;
-      begun = [last];
+      partialLine = [last];
     }
   } catch (error) {
     if (isCancelled(error) || error instanceof Problem) throw error;
@@ -221,7 +233,7 @@ export async function* lines(path, options) {
  * @param {string} table
  * @param {string[]} [keys]
  */
-export function pathOf(table, keys = []) {
+export function apiPath(table, keys = []) {
   const path = `v1/tables/${encodeURIComponent(table)}`;
   return keys.length > 0 ? `${path}/items/${keys.join('/')}` : path;
 }
@@ -231,6 +243,6 @@ export function pathOf(table, keys = []) {
  * is only reachable through a batch request.
  * @param {string[]} keys
  */
-export function isOutOfReach(keys) {
+export function hasDotSegment(keys) {
   return keys.some((key) => /^(?:%2E|\.){1,2}$/iu.test(key));
 }

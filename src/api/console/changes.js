@@ -1,61 +1,64 @@
 /**
  * Live view of a table's change feed.
  */
-import { ask, isCancelled, pathOf, Problem, tell } from './api.js';
-import { announce, h, replace, state } from './dom.js';
-import { link, valueOf } from './items.js';
+import { fetchJson, isCancelled, apiPath, Problem, sendJson } from './api.js';
+import { announce, h, replace, statusBadge } from './dom.js';
+import { itemLink, renderItemPreview } from './items.js';
 import { tableHeading } from './tables.js';
-import { counted, number, time } from './text.js';
-import { address, confirm, failure, isFinal, untilSeen, wait } from './ui.js';
+import { pluralize, formatNumber, renderTime } from './text.js';
+import {
+  routeUrl,
+  confirmAction,
+  renderError,
+  isPermanentError,
+  waitUntilVisible,
+  wait,
+} from './ui.js';
 
 /** @typedef {import('./types.js').Item} Item */
 /** @typedef {import('./types.js').Page} Page */
 /** @typedef {import('./ui.js').View} View */
 
 /** The maximum number of changes on the page. Older ones are removed. */
-const MAX_KEPT = 200;
+const MAX_VISIBLE_CHANGES = 200;
 /** The number of changes per request. Any more would be removed immediately. */
-const MAX_ASKED = MAX_KEPT;
+const PAGE_SIZE = MAX_VISIBLE_CHANGES;
 /** How long the node waits for a change before it returns an empty page. */
-const WAIT = '20s';
+const LONG_POLL_TIMEOUT = '20s';
 /** The delay between polls, which keeps a busy table's feed readable. */
-const STEP_MS = 250;
+const POLL_DELAY_MS = 250;
 /** The delay before retrying a failed request. */
 const RETRY_MS = 2_000;
 /** The minimum interval between screen reader announcements of the change count. */
-const TELL_MS = 10_000;
+const ANNOUNCE_INTERVAL_MS = 10_000;
 
 /**
  * Renders a prompt to enable the table's change feed.
  * @param {string} name
  */
-function offer(name) {
-  const keep = () =>
-    confirm({
+function renderEnablePrompt(name) {
+  const enable = () =>
+    confirmAction({
       title: `Enable the change feed for ${name}?`,
-      words: [
+      content: [
         h(
           'p',
           {},
           'Each node will record which items changed (about 80 bytes each) and retain the records for one day.',
         ),
       ],
-      verb: 'Enable',
-      what: 'Failed to update the table',
-      act: async (signal) => {
-        await tell('PATCH', pathOf(name), { changes: '1d' }, signal);
+      submitLabel: 'Enable',
+      errorTitle: 'Failed to update the table',
+      action: async (signal) => {
+        await sendJson('PATCH', apiPath(name), { changes: '1d' }, signal);
         window.dispatchEvent(new Event('hashchange'));
       },
     });
   return h(
     'div',
     {},
-    h(
-      'p',
-      {},
-      'The change feed is not enabled for this table.',
-    ),
-    h('button', { onclick: keep }, 'Enable change feed…'),
+    h('p', {}, 'The change feed is not enabled for this table.'),
+    h('button', { onclick: enable }, 'Enable change feed…'),
   );
 }
 
@@ -63,22 +66,22 @@ function offer(name) {
 export function showChanges(view) {
   const { main, path, query, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
-  const source = `${pathOf(name)}/changes`;
+  const feedPath = `${apiPath(name)}/changes`;
   const status = h('div', { class: 'lead' }, 'Loading…');
   const list = h('ol', { class: 'plain changes', 'aria-label': 'Changes, newest first' });
   const pause = h('button', { 'aria-pressed': 'false' }, 'Pause');
-  const place = h('div');
-  const here = ['tables', path[1] ?? '', 'changes'];
-  const oldest = query.get('from') === 'start';
-  const other = oldest
-    ? h('a', { href: address(here) }, 'Show new changes only')
-    : h('a', { href: address(here, { from: 'start' }) }, 'Show all retained changes');
+  const container = h('div');
+  const route = ['tables', path[1] ?? '', 'changes'];
+  const fromStart = query.get('from') === 'start';
+  const toggleLink = fromStart
+    ? h('a', { href: routeUrl(route) }, 'Show new changes only')
+    : h('a', { href: routeUrl(route, { from: 'start' }) }, 'Show all retained changes');
   replace(
     main,
     tableHeading(name, 'Changes'),
     status,
-    h('div', { class: 'buttons' }, pause, other),
-    place,
+    h('div', { class: 'buttons' }, pause, toggleLink),
+    container,
     list,
   );
 
@@ -104,71 +107,79 @@ export function showChanges(view) {
   });
 
   let count = 0;
-  let toldAt = 0;
+  let announcedAt = 0;
   /** @param {Item} item */
   const row = (item) =>
     h(
       'li',
       {},
-      time(item.written_at, { distance: false }),
+      renderTime(item.written_at, { distance: false }),
       ' ',
-      link(name, item),
+      itemLink(name, item),
       ' ',
-      valueOf(item),
+      renderItemPreview(item),
     );
-  const tellCount = () => {
-    const words = count === 0 ? 'No changes yet.' : `${counted(count, 'change')} so far.`;
+  const updateStatus = () => {
+    const message = count === 0 ? 'No changes yet.' : `${pluralize(count, 'change')} so far.`;
     replace(
       status,
-      state(isPaused ? 'idle' : 'good', isPaused ? 'Paused.' : 'Live.'),
-      ` ${words}`,
+      statusBadge(isPaused ? 'idle' : 'good', isPaused ? 'Paused.' : 'Live.'),
+      ` ${message}`,
     );
-    if (count > 0 && performance.now() - toldAt > TELL_MS) {
-      toldAt = performance.now();
-      announce(`${number(count)} changes so far`);
+    if (count > 0 && performance.now() - announcedAt > ANNOUNCE_INTERVAL_MS) {
+      announcedAt = performance.now();
+      announce(`${formatNumber(count)} changes so far`);
     }
   };
 
-  const follow = async () => {
-    let cursor = oldest ? 'start' : '';
+  const pollChanges = async () => {
+    let cursor = fromStart ? 'start' : '';
     while (!signal.aborted) {
-      await untilSeen(signal);
+      await waitUntilVisible(signal);
       if (isPaused) {
-        tellCount();
+        updateStatus();
         await /** @type {Promise<void>} */ (new Promise((resolve) => (wake = resolve)));
         continue;
       }
       request = new AbortController();
       try {
-        const asked = cursor ? `cursor=${cursor}&wait=${WAIT}&limit=${MAX_ASKED}` : 'limit=0';
-        if (cursor) tellCount();
+        const params = cursor
+          ? `cursor=${cursor}&wait=${LONG_POLL_TIMEOUT}&limit=${PAGE_SIZE}`
+          : 'limit=0';
+        if (cursor) updateStatus();
         /** @type {Page} */
-        const page = await ask(`${source}?${asked}`, { signal: request.signal });
+        const page = await fetchJson(`${feedPath}?${params}`, { signal: request.signal });
         cursor = page.cursor ?? cursor;
-        replace(place);
+        replace(container);
         count += page.items.length;
         list.prepend(...page.items.map(row).reverse());
-        while (list.children.length > MAX_KEPT) list.lastElementChild?.remove();
-        tellCount();
-        if (page.items.length > 0) await wait(STEP_MS, signal);
+        while (list.children.length > MAX_VISIBLE_CHANGES) list.lastElementChild?.remove();
+        updateStatus();
+        if (page.items.length > 0) await wait(POLL_DELAY_MS, signal);
       } catch (error) {
         if (isCancelled(error)) continue;
-        const isOver = isFinal(error);
-        replace(status, state(isOver ? 'idle' : 'bad', isOver ? 'Stopped' : 'Interrupted'));
+        const isPermanent = isPermanentError(error);
+        replace(
+          status,
+          statusBadge(isPermanent ? 'idle' : 'bad', isPermanent ? 'Stopped' : 'Interrupted'),
+        );
         if (error instanceof Problem && error.code === 'no_changes_kept') {
           pause.remove();
-          replace(place, offer(name));
+          replace(container, renderEnablePrompt(name));
           return;
         }
         // Show the error once rather than on every retry.
-        const again = () => void window.dispatchEvent(new Event('hashchange'));
-        if (place.childElementCount === 0) {
-          replace(place, failure(error, 'Failed to load changes', isOver ? again : undefined));
+        const retry = () => void window.dispatchEvent(new Event('hashchange'));
+        if (container.childElementCount === 0) {
+          replace(
+            container,
+            renderError(error, 'Failed to load changes', isPermanent ? retry : undefined),
+          );
         }
-        if (isOver) return;
+        if (isPermanent) return;
         await wait(RETRY_MS, signal);
       }
     }
   };
-  void follow();
+  void pollChanges();
 }

@@ -1,75 +1,87 @@
 /**
  * The Cluster page: node status, rebalancing progress and data placement.
  */
-import { ask, isCancelled, isOutOfReach, nodes } from './api.js';
-import { announce, field, h, refresh, replace, state, table } from './dom.js';
-import { health } from './metrics.js';
-import { drawRing, shares, swatch } from './ring.js';
-import { counted, duration, key, number, segment } from './text.js';
-import { address, attempt, failure, heading, isFinal, itemAddress, repeat, section } from './ui.js';
+import { fetchJson, isCancelled, hasDotSegment, nodes } from './api.js';
+import { announce, field, h, replaceIfChanged, replace, statusBadge, table } from './dom.js';
+import { renderNodeHealth } from './metrics.js';
+import { drawRing, partitionCounts, swatch } from './ring.js';
+import { pluralize, formatDuration, renderKey, formatNumber, encodeKey } from './text.js';
+import {
+  routeUrl,
+  runOrShowError,
+  renderError,
+  heading,
+  isPermanentError,
+  itemUrl,
+  poll,
+  section,
+} from './ui.js';
 
 /** @typedef {import('./types.js').Cluster} Cluster */
 /** @typedef {import('./types.js').Member} Member */
 /** @typedef {import('./types.js').Ring} Ring */
-/** @typedef {import('./types.js').Place} Place */
+/** @typedef {import('./types.js').Placement} Placement */
 /** @typedef {import('./types.js').Table} Table */
 /** @typedef {import('./ui.js').View} View */
 
 /** The polling interval. Nodes exchange their status about once a second. */
 const POLL_MS = 2_000;
 /** Clock offsets above this are flagged, because they visibly skew write timestamps. */
-const WORRYING_CLOCK_US = 500_000;
+const CLOCK_OFFSET_WARNING_US = 500_000;
 
 /** @param {Member} member */
-function stateOf({ up, status }) {
-  if (status === 'removed') return state('idle', 'removed');
-  if (!up) return state('bad', 'down');
-  return status === 'up' ? state('good', 'up') : state('warn', status);
+function renderMemberStatus({ up, status }) {
+  if (status === 'removed') return statusBadge('idle', 'removed');
+  if (!up) return statusBadge('bad', 'down');
+  return status === 'up' ? statusBadge('good', 'up') : statusBadge('warn', status);
 }
 
 /** @param {Member} member */
-function clockOf({ clock_offset_us: offset }) {
+function renderClockOffset({ clock_offset_us: offset }) {
   if (offset === null || offset === undefined) return '–';
   // Offsets below 10 ms are measurement noise.
   if (Math.abs(offset) < 10_000) return 'in sync';
-  const text = `${offset > 0 ? '+' : ''}${duration(offset)}`;
-  return Math.abs(offset) > WORRYING_CLOCK_US ? state('warn', text) : text;
+  const text = `${offset > 0 ? '+' : ''}${formatDuration(offset)}`;
+  return Math.abs(offset) > CLOCK_OFFSET_WARNING_US ? statusBadge('warn', text) : text;
 }
 
 /**
  * Summarizes the cluster's health as a severity and a few sentences.
  * @param {Cluster} cluster
  */
-function summary(cluster) {
+function summarizeCluster(cluster) {
   const members = cluster.members.filter(({ status }) => status !== 'removed');
   const down = members.filter(({ up }) => !up);
-  const hints = members.reduce((sum, { hints: held = 0 }) => sum + held, 0);
-  const isMoving = cluster.layout_read < cluster.layout_version || cluster.transfers.length > 0;
+  const hints = members.reduce((sum, { hints: count = 0 }) => sum + count, 0);
+  const isRebalancing =
+    cluster.layout_read < cluster.layout_version || cluster.transfers.length > 0;
   const names = down.map(({ node }) => node).join(', ');
-  const words = [];
-  if (members.length === 1) words.push('The only node is up.');
-  else if (down.length === 0) words.push(`All ${number(members.length)} nodes are up.`);
+  const sentences = [];
+  if (members.length === 1) sentences.push('The only node is up.');
+  else if (down.length === 0) sentences.push(`All ${formatNumber(members.length)} nodes are up.`);
   else
-    words.push(
+    sentences.push(
       `${names} ${down.length === 1 ? 'is' : 'are'} down; ${members.length - down.length} of ${members.length} nodes are up.`,
     );
   if (hints > 0) {
-    words.push(
-      `${counted(hints, 'write')} ${hints === 1 ? 'is' : 'are'} waiting for hinted handoff.`,
+    sentences.push(
+      `${pluralize(hints, 'write')} ${hints === 1 ? 'is' : 'are'} waiting for hinted handoff.`,
     );
   }
   if (cluster.under_replicated > 0) {
-    words.push(
-      `${counted(cluster.under_replicated, 'partition')} on this node ${cluster.under_replicated === 1 ? 'is' : 'are'} under-replicated.`,
+    sentences.push(
+      `${pluralize(cluster.under_replicated, 'partition')} on this node ${cluster.under_replicated === 1 ? 'is' : 'are'} under-replicated.`,
     );
   }
-  words.push(isMoving ? 'Rebalancing is in progress.' : 'No rebalancing in progress.');
+  sentences.push(isRebalancing ? 'Rebalancing is in progress.' : 'No rebalancing in progress.');
   // The API returns lower-case clauses, as the CLI prints them. Turn each into a sentence.
-  const strict = cluster.strict?.says ?? [];
-  words.push(...strict.map((said) => `${said.charAt(0).toUpperCase()}${said.slice(1)}.`));
-  const isPoor = isMoving || hints > 0 || strict.length > 0;
-  const mood = down.length > 0 ? 'bad' : isPoor ? 'warn' : 'good';
-  return { mood: /** @type {'good' | 'warn' | 'bad'} */ (mood), text: words.join(' ') };
+  const strictWarnings = cluster.strict?.says ?? [];
+  sentences.push(
+    ...strictWarnings.map((clause) => `${clause.charAt(0).toUpperCase()}${clause.slice(1)}.`),
+  );
+  const isDegraded = isRebalancing || hints > 0 || strictWarnings.length > 0;
+  const severity = down.length > 0 ? 'bad' : isDegraded ? 'warn' : 'good';
+  return { severity: /** @type {'good' | 'warn' | 'bad'} */ (severity), text: sentences.join(' ') };
 }
 
 /** @param {Cluster} cluster */
@@ -88,10 +100,10 @@ function membersTable(cluster) {
     { title: 'Release', number: true },
     { title: 'Authentication' },
   ];
-  const open = { off: 'off', warn: 'warn only', enforce: 'required' };
+  const authLabels = { off: 'off', warn: 'warn only', enforce: 'required' };
   const rows = cluster.members.map((member) => [
     member.node,
-    stateOf(member),
+    renderMemberStatus(member),
     member.node === cluster.node || member.status === 'removed'
       ? h(
           'span',
@@ -110,17 +122,17 @@ function membersTable(cluster) {
         ),
     ...(hasZones ? [member.zone] : []),
     ...(hasWeights ? [member.weight] : []),
-    number(member.partitions ?? 0),
-    number(member.hints ?? 0),
-    clockOf(member),
+    formatNumber(member.partitions ?? 0),
+    formatNumber(member.hints ?? 0),
+    renderClockOffset(member),
     member.release ?? '–',
-    open[/** @type {keyof typeof open} */ (member.access ?? 'off')] ?? member.access,
+    authLabels[/** @type {keyof typeof authLabels} */ (member.access ?? 'off')] ?? member.access,
   ]);
   return table('Nodes', columns, rows);
 }
 
 /** @param {Cluster} cluster */
-function movement(cluster) {
+function renderRebalancing(cluster) {
   if (cluster.transfers.length === 0 && cluster.strays === 0) return null;
   const bars = cluster.transfers.map(({ from, to, partitions_done: done, partitions }) =>
     h(
@@ -128,7 +140,7 @@ function movement(cluster) {
       {},
       `${from} → ${to} `,
       h('progress', { max: partitions, value: done, 'aria-label': `From ${from} to ${to}` }),
-      ` ${number(done)} of ${counted(partitions, 'partition')}`,
+      ` ${formatNumber(done)} of ${pluralize(partitions, 'partition')}`,
     ),
   );
   return section(
@@ -138,7 +150,7 @@ function movement(cluster) {
       h(
         'p',
         {},
-        `Moving ${counted(cluster.strays, 'misplaced item')} from this node to ${cluster.strays === 1 ? 'its' : 'their'} primaries.`,
+        `Moving ${pluralize(cluster.strays, 'misplaced item')} from this node to ${cluster.strays === 1 ? 'its' : 'their'} primaries.`,
       ),
   );
 }
@@ -146,86 +158,98 @@ function movement(cluster) {
 /**
  * Shows the hash ring, each node's partition counts and a form to locate an item.
  * @param {View} view
- * @param {Element} place
+ * @param {Element} container
  */
-async function showRing(view, place) {
+async function showRing(view, container) {
   const { signal } = view;
   const [ring, { tables }] = await Promise.all([
-    /** @type {Promise<Ring>} */ (ask('v1/cluster/ring', { signal })),
-    /** @type {Promise<{ tables: Table[] }>} */ (ask('v1/tables', { signal })),
+    /** @type {Promise<Ring>} */ (fetchJson('v1/cluster/ring', { signal })),
+    /** @type {Promise<{ tables: Table[] }>} */ (fetchJson('v1/tables', { signal })),
   ]);
-  /** @type {{ partition: number | null, picked: string | null }} */
-  const pointed = { partition: null, picked: null };
+  /** @type {{ partition: number | null, selected: string | null }} */
+  const selection = { partition: null, selected: null };
   const drawing = h('div', { class: 'drawing' });
-  const owners = h('div');
-  const found = h('div', { 'aria-live': 'polite' });
+  const partitionTable = h('div');
+  const result = h('div', { 'aria-live': 'polite' });
 
   const draw = () => {
-    replace(drawing, drawRing(ring, pointed));
-    const rows = shares(ring).map(({ node, first, all }) => [
+    replace(drawing, drawRing(ring, selection));
+    const rows = partitionCounts(ring).map(({ node, first, all }) => [
       h(
         'button',
         {
           id: `pick-${node}`,
           class: 'pick',
-          'aria-pressed': String(pointed.picked === node),
+          'aria-pressed': String(selection.selected === node),
           onclick: () => {
-            pointed.picked = pointed.picked === node ? null : node;
+            selection.selected = selection.selected === node ? null : node;
             draw();
           },
         },
         swatch(ring, node),
         node,
       ),
-      number(first),
-      number(all),
+      formatNumber(first),
+      formatNumber(all),
     ]);
     const columns = [
       { title: 'Node' },
       { title: 'As first primary', number: true },
       { title: 'Total partitions', number: true },
     ];
-    replace(owners, table('Partitions per node', columns, rows));
+    replace(partitionTable, table('Partitions per node', columns, rows));
   };
 
   const names = tables.map(({ name }) => h('option', { value: name }, name));
   const tableInput = h('select', { id: 'ring-table' }, ...names);
   const keyInput = h('input', { id: 'ring-key', autocomplete: 'off', spellcheck: 'false' });
-  const locate = async (/** @type {string} */ name, /** @type {string} */ wanted) => {
-    if (isOutOfReach([wanted])) {
-      replace(found, h('p', {}, 'Browsers cannot use this key in a URL. Use “kinfold ring” instead.'));
+  const locate = async (/** @type {string} */ name, /** @type {string} */ partitionKey) => {
+    if (hasDotSegment([partitionKey])) {
+      replace(
+        result,
+        h('p', {}, 'Browsers cannot use this key in a URL. Use “kinfold ring” instead.'),
+      );
       return;
     }
-    /** @type {Place} */
-    const at = await ask(`v1/cluster/ring/${encodeURIComponent(name)}/${wanted}`, { signal });
-    pointed.partition = at.partition;
+    /** @type {Placement} */
+    const placement = await fetchJson(
+      `v1/cluster/ring/${encodeURIComponent(name)}/${partitionKey}`,
+      { signal },
+    );
+    selection.partition = placement.partition;
     draw();
-    const rows = at.preference_list.map(({ node, up, primary }, rank) => [
+    const rows = placement.preference_list.map(({ node, up, primary }, rank) => [
       h('span', {}, swatch(ring, node), node),
       primary ? `primary ${rank + 1}` : 'fallback',
-      up ? state('good', 'up') : state('bad', 'down'),
+      up ? statusBadge('good', 'up') : statusBadge('bad', 'down'),
     ]);
     replace(
-      found,
+      result,
       h(
         'p',
         {},
-        h('a', { href: itemAddress(name, [wanted]) }, key(wanted)),
-        ` is in partition ${number(at.partition)}, with this preference list:`,
+        h('a', { href: itemUrl(name, [partitionKey]) }, renderKey(partitionKey)),
+        ` is in partition ${formatNumber(placement.partition)}, with this preference list:`,
       ),
       table('Preference list', [{ title: 'Node' }, { title: 'Role' }, { title: 'Status' }], rows),
     );
   };
   const submit = (/** @type {Event} */ event) => {
     event.preventDefault();
-    const wanted = segment(keyInput.value);
-    history.pushState(null, '', address(['cluster'], { table: tableInput.value, key: wanted }));
-    void attempt(found, 'Failed to locate the item', () => locate(tableInput.value, wanted));
+    const partitionKey = encodeKey(keyInput.value);
+    history.pushState(
+      null,
+      '',
+      routeUrl(['cluster'], { table: tableInput.value, key: partitionKey }),
+    );
+    void runOrShowError(result, 'Failed to locate the item', () =>
+      locate(tableInput.value, partitionKey),
+    );
   };
   draw();
   // The ring is redrawn after rebalancing. Preserve the user's form input.
-  const [oldTable, oldKey] = place.querySelectorAll('select, input');
-  const typed = oldTable instanceof HTMLSelectElement &&
+  const [oldTable, oldKey] = container.querySelectorAll('select, input');
+  const previousInput = oldTable instanceof HTMLSelectElement &&
     oldKey instanceof HTMLInputElement && { table: oldTable.value, key: oldKey.value };
   const title = h('h3', {}, 'Locate an item');
   const form = h(
@@ -235,18 +259,21 @@ async function showRing(view, place) {
     field('Partition key', keyInput),
     h('button', { type: 'submit' }, 'Locate'),
   );
-  replace(place, h('div', { class: 'beside' }, drawing, h('div', {}, owners, title, form, found)));
+  replace(
+    container,
+    h('div', { class: 'beside' }, drawing, h('div', {}, partitionTable, title, form, result)),
+  );
 
-  if (typed) {
-    tableInput.value = typed.table;
-    keyInput.value = typed.key;
+  if (previousInput) {
+    tableInput.value = previousInput.table;
+    keyInput.value = previousInput.key;
   }
   const name = view.query.get('table');
-  const wanted = view.query.get('key');
-  if (name && wanted) {
+  const partitionKey = view.query.get('key');
+  if (name && partitionKey) {
     tableInput.value = name;
-    keyInput.value = key(wanted).textContent ?? '';
-    await attempt(found, 'Failed to locate the item', () => locate(name, wanted));
+    keyInput.value = renderKey(partitionKey).textContent ?? '';
+    await runOrShowError(result, 'Failed to locate the item', () => locate(name, partitionKey));
   }
 }
 
@@ -255,7 +282,7 @@ export function showCluster(view) {
   const { main, signal } = view;
   const status = h('div', { class: 'lead' }, 'Loading…');
   const members = h('div');
-  const work = h('div');
+  const healthPanel = h('div');
   const ring = h('div');
   const ringSection = section(
     'Hash ring',
@@ -267,36 +294,36 @@ export function showCluster(view) {
     ring,
   );
   ringSection.hidden = true;
-  replace(main, heading('Cluster'), status, members, ringSection, work);
+  replace(main, heading('Cluster'), status, members, ringSection, healthPanel);
   let layout = -1;
 
-  void repeat(signal, POLL_MS, async () => {
+  void poll(signal, POLL_MS, async () => {
     /** @type {Cluster} */
     let cluster;
     try {
-      cluster = await ask('v1/cluster', { signal });
+      cluster = await fetchJson('v1/cluster', { signal });
     } catch (error) {
       // Show the error once, and mark the data already on the page as stale.
       if (!isCancelled(error) && !main.classList.contains('stale')) {
-        replace(status, failure(error, 'Failed to load the cluster status'));
+        replace(status, renderError(error, 'Failed to load the cluster status'));
         main.classList.add('stale');
       }
-      return !isFinal(error);
+      return !isPermanentError(error);
     }
     main.classList.remove('stale');
     ringSection.hidden = false;
     nodes.own = cluster.node;
     nodes.members = cluster.members;
-    const { mood, text } = summary(cluster);
-    refresh(status, state(mood, text));
+    const { severity, text } = summarizeCluster(cluster);
+    replaceIfChanged(status, statusBadge(severity, text));
     announce(text);
-    refresh(members, membersTable(cluster), movement(cluster));
+    replaceIfChanged(members, membersTable(cluster), renderRebalancing(cluster));
     if (cluster.layout_read !== layout) {
       layout = cluster.layout_read;
-      await attempt(ring, 'Failed to load the hash ring', () => showRing(view, ring));
+      await runOrShowError(ring, 'Failed to load the hash ring', () => showRing(view, ring));
     }
-    await attempt(work, 'Failed to load metrics', async () => {
-      refresh(work, await health(cluster.node, signal));
+    await runOrShowError(healthPanel, 'Failed to load metrics', async () => {
+      replaceIfChanged(healthPanel, await renderNodeHealth(cluster.node, signal));
     });
     return true;
   });

@@ -1,9 +1,9 @@
 /**
  * Renders a counterexample to a merge law as two expression trees whose results should be equal.
  */
-import { facts, h } from './dom.js';
+import { definitionList, h } from './dom.js';
 import { compact } from './json.js';
-import { plain } from './text.js';
+import { renderText } from './text.js';
 
 /** @typedef {import('./types.js').Counterexample} Counterexample */
 /** @typedef {import('./types.js').Sample} Sample */
@@ -15,7 +15,7 @@ import { plain } from './text.js';
  * @typedef {{
  *   law: string, statement: string, history: string[], left: Tree, right: Tree,
  *   hint: string | null, replay: string | null, siblings: { name: string, written: string }[],
- * }} Case
+ * }} LawViolation
  */
 
 /** Longer values are truncated in the tree. The text form shows them in full. */
@@ -33,20 +33,29 @@ function sampleText(value) {
 /**
  * Converts the counterexample in a `law_violated` error response.
  * @param {Counterexample} counterexample
- * @returns {Case}
+ * @returns {LawViolation}
  */
-export function fromProblem({ law, statement, history, siblings, left, right, hint, replay }) {
+export function violationFromProblem({
+  law,
+  statement,
+  history,
+  siblings,
+  left,
+  right,
+  hint,
+  replay,
+}) {
   const values = new Map(siblings.map(({ name, value }) => [name, sampleText(value)]));
   /** @param {import('./types.js').Side} side */
   const tree = ({ words, expression, gave, within = [] }) => {
     const inner = within.map(
-      (one) => /** @type {const} */ ([one.expression, sampleText(one.value)]),
+      (step) => /** @type {const} */ ([step.expression, sampleText(step.value)]),
     );
     return { words, expression, gave, values: new Map([...values, ...inner]) };
   };
-  const writes = siblings.map(({ name, dot, written_at_us: at }) => ({
+  const writes = siblings.map(({ name, dot, written_at_us: timestamp }) => ({
     name,
-    written: `written at ${at}, dot ${dot}`,
+    written: `written at ${timestamp}, dot ${dot}`,
   }));
   return {
     ...{ law, statement, history, hint, replay },
@@ -59,19 +68,19 @@ export function fromProblem({ law, statement, history, siblings, left, right, hi
  * @param {string} text
  * @param {number} open
  */
-function closing(text, open) {
+function findClosingBracket(text, open) {
   let depth = 0;
   let isQuoted = false;
-  for (let place = open; place < text.length; place += 1) {
-    const letter = text[place] ?? '';
+  for (let index = open; index < text.length; index += 1) {
+    const character = text[index] ?? '';
     if (isQuoted) {
-      if (letter === '\\') place += 1;
-      else if (letter === '"') isQuoted = false;
-    } else if (letter === '"') isQuoted = true;
-    else if ('([{'.includes(letter)) depth += 1;
-    else if (')]}'.includes(letter)) {
+      if (character === '\\') index += 1;
+      else if (character === '"') isQuoted = false;
+    } else if (character === '"') isQuoted = true;
+    else if ('([{'.includes(character)) depth += 1;
+    else if (')]}'.includes(character)) {
       depth -= 1;
-      if (depth === 0) return place;
+      if (depth === 0) return index;
     }
   }
   return -1;
@@ -81,9 +90,9 @@ function closing(text, open) {
  * Parses the counterexample text in a dry run report. Returns null if the format is not recognized,
  * in which case the caller shows the text verbatim.
  * @param {string} text
- * @returns {Case | null}
+ * @returns {LawViolation | null}
  */
-export function fromText(text) {
+export function parseViolation(text) {
   const [first = '', ...lines] = text.split('\n');
   const [, law, statement] = /^not ([\w -]+): (.*)$/u.exec(first) ?? [];
   if (!law || !statement) return null;
@@ -109,10 +118,10 @@ export function fromText(text) {
       else replay = end[2] ?? null;
     } else if (side) {
       const [, words = '', rest = ''] = side;
-      const close = closing(rest, rest.indexOf('('));
-      const gave = /^ *= (.*)$/u.exec(rest.slice(close + 1));
-      if (close > 0 && gave) {
-        sides.push({ words, expression: rest.slice(0, close + 1), gave: gave[1] ?? '', values });
+      const close = findClosingBracket(rest, rest.indexOf('('));
+      const result = /^ *= (.*)$/u.exec(rest.slice(close + 1));
+      if (close > 0 && result) {
+        sides.push({ words, expression: rest.slice(0, close + 1), gave: result[1] ?? '', values });
       }
     } else if (/^ {2}replica \d/u.test(line)) history.push(line.trim());
   }
@@ -125,22 +134,25 @@ export function fromText(text) {
  * Returns the top-level arguments of a call, or an empty array if the expression is not a call.
  * @param {string} expression
  */
-function parts(expression) {
+function splitArguments(expression) {
   const open = expression.indexOf('(');
-  if (open < 1 || closing(expression, open) !== expression.length - 1) return [];
-  const found = [];
+  if (open < 1 || findClosingBracket(expression, open) !== expression.length - 1) return [];
+  const args = [];
   let from = open + 1;
-  for (let place = from; place < expression.length; place += 1) {
-    const letter = expression[place] ?? '';
-    if ('([{"'.includes(letter)) {
-      const end = letter === '"' ? expression.indexOf('"', place + 1) : closing(expression, place);
-      if (end > 0) place = end;
-    } else if (letter === ',' || place === expression.length - 1) {
-      found.push(expression.slice(from, place).trim());
-      from = place + 1;
+  for (let index = from; index < expression.length; index += 1) {
+    const character = expression[index] ?? '';
+    if ('([{"'.includes(character)) {
+      const end =
+        character === '"'
+          ? expression.indexOf('"', index + 1)
+          : findClosingBracket(expression, index);
+      if (end > 0) index = end;
+    } else if (character === ',' || index === expression.length - 1) {
+      args.push(expression.slice(from, index).trim());
+      from = index + 1;
     }
   }
-  return found;
+  return args;
 }
 
 /**
@@ -148,27 +160,27 @@ function parts(expression) {
  * @param {string} value
  * @param {string} other
  */
-function marked(value, other) {
+function highlightDifference(value, other) {
   let start = 0;
   while (start < value.length && start < other.length && value[start] === other[start]) start += 1;
   let end = 0;
-  const room = Math.min(value.length, other.length) - start;
-  while (end < room && value.at(-1 - end) === other.at(-1 - end)) end += 1;
+  const maxSuffixLength = Math.min(value.length, other.length) - start;
+  while (end < maxSuffixLength && value.at(-1 - end) === other.at(-1 - end)) end += 1;
   const middle = value.slice(start, value.length - end);
   return h(
     'span',
     {},
-    plain(value.slice(0, start)),
-    middle && h('mark', {}, plain(middle)),
-    plain(value.slice(value.length - end)),
+    renderText(value.slice(0, start)),
+    middle && h('mark', {}, renderText(middle)),
+    renderText(value.slice(value.length - end)),
   );
 }
 
 /** @param {string | undefined} value */
-function short(value) {
+function renderTruncated(value) {
   if (value === undefined) return null;
-  const cut = value.length > MAX_VALUE_CHARS;
-  return h('code', {}, plain(value.slice(0, MAX_VALUE_CHARS)), cut && '…');
+  const isTruncated = value.length > MAX_VALUE_CHARS;
+  return h('code', {}, renderText(value.slice(0, MAX_VALUE_CHARS)), isTruncated && '…');
 }
 
 /**
@@ -178,17 +190,17 @@ function short(value) {
  * @param {Node | null} result the expression's rendered result, if already known
  * @returns {HTMLElement}
  */
-function branch(expression, values, result) {
-  const below = parts(expression);
-  const name = below.length > 0 ? expression.slice(0, expression.indexOf('(')) : expression;
-  const value = result ?? short(values.get(expression));
+function renderSubtree(expression, values, result) {
+  const args = splitArguments(expression);
+  const name = args.length > 0 ? expression.slice(0, expression.indexOf('(')) : expression;
+  const value = result ?? renderTruncated(values.get(expression));
   const box = h(
     'div',
-    { class: below.length > 0 ? 'node fold' : 'node' },
-    h('span', { class: 'name' }, plain(name)),
+    { class: args.length > 0 ? 'node fold' : 'node' },
+    h('span', { class: 'name' }, renderText(name)),
     value,
   );
-  const children = below.map((part) => branch(part, values, null));
+  const children = args.map((part) => renderSubtree(part, values, null));
   return h('li', {}, box, children.length > 0 && h('ul', {}, ...children));
 }
 
@@ -196,18 +208,18 @@ function branch(expression, values, result) {
  * @param {Tree} tree
  * @param {Tree} other
  */
-function figure(tree, other) {
-  const result = h('code', { class: 'result' }, marked(tree.gave, other.gave));
+function renderTree(tree, other) {
+  const result = h('code', { class: 'result' }, highlightDifference(tree.gave, other.gave));
   return h(
     'figure',
     {},
     h('figcaption', {}, tree.words),
-    h('ul', { class: 'tree' }, branch(tree.expression, tree.values, result)),
+    h('ul', { class: 'tree' }, renderSubtree(tree.expression, tree.values, result)),
   );
 }
 
-/** @param {Case} violation */
-export function drawCase({ law, statement, history, siblings, left, right, hint, replay }) {
+/** @param {LawViolation} violation */
+export function renderViolation({ law, statement, history, siblings, left, right, hint, replay }) {
   const writes = siblings.map(({ name, written }) => `${name} ${written}`).join('; ');
   return h(
     'div',
@@ -219,19 +231,19 @@ export function drawCase({ law, statement, history, siblings, left, right, hint,
       `${statement}. Both sides should return ${law === 'closed' ? 'a value' : 'the same result'}.`,
     ),
     history.length > 0 &&
-      h('ol', { class: 'history' }, ...history.map((step) => h('li', {}, plain(step)))),
+      h('ol', { class: 'history' }, ...history.map((step) => h('li', {}, renderText(step)))),
     h(
       'div',
       { class: 'sides' },
-      figure(left, right),
+      renderTree(left, right),
       h(
         'div',
         { class: 'other' },
         h('span', { class: 'unequal', 'aria-label': 'differs from' }, '≠'),
-        figure(right, left),
+        renderTree(right, left),
       ),
     ),
-    facts([
+    definitionList([
       ['Likely cause', hint],
       ['Siblings', writes],
       ['Reproduce with', replay && h('code', {}, replay)],

@@ -5,14 +5,14 @@
 /** @typedef {Node | string | number | null | undefined | false} Child */
 /** @typedef {{ [name: string]: unknown }} Properties */
 
-const SVG = 'http://www.w3.org/2000/svg';
+const SVG_NAMESPACE = 'http://www.w3.org/2000/svg';
 
 /**
  * @param {Element} element
  * @param {Properties} properties attributes, and event listeners such as `onclick`
  * @param {Child[]} children
  */
-function fill(element, properties, children) {
+function populate(element, properties, children) {
   for (const [name, value] of Object.entries(properties)) {
     if (value === false || value === null || value === undefined) continue;
     if (name.startsWith('on')) {
@@ -39,7 +39,7 @@ const asNode = (child) => (child instanceof Node ? child : String(child));
  */
 export function h(tag, properties = {}, ...children) {
   const element = document.createElement(tag);
-  fill(element, properties, children);
+  populate(element, properties, children);
   return element;
 }
 
@@ -52,8 +52,10 @@ export function h(tag, properties = {}, ...children) {
  * @returns {SVGElementTagNameMap[Tag]}
  */
 export function svg(tag, properties = {}, ...children) {
-  const element = /** @type {SVGElementTagNameMap[Tag]} */ (document.createElementNS(SVG, tag));
-  fill(element, properties, children);
+  const element = /** @type {SVGElementTagNameMap[Tag]} */ (
+    document.createElementNS(SVG_NAMESPACE, tag)
+  );
+  populate(element, properties, children);
   return element;
 }
 
@@ -80,12 +82,12 @@ export function replace(element, ...children) {
  * @param {Element} element
  * @param {Child[]} children
  */
-export function refresh(element, ...children) {
+export function replaceIfChanged(element, ...children) {
   const next = h('div', {}, ...children);
   const old = [...element.childNodes];
   const isSame =
     old.length === next.childNodes.length &&
-    old.every((child, place) => child.isEqualNode(next.childNodes[place] ?? null));
+    old.every((child, index) => child.isEqualNode(next.childNodes[index] ?? null));
   if (!isSame) replace(element, ...next.childNodes);
 }
 
@@ -107,11 +109,11 @@ export function table(label, columns, rows, properties = {}) {
     h('th', { role: 'columnheader', scope: 'col', class: column.number && 'number' }, column.title),
   );
   const body = rows.map((cells) => {
-    const row = cells.map((cell, place) => {
-      const column = columns[place] ?? { title: '' };
+    const row = cells.map((cell, index) => {
+      const column = columns[index] ?? { title: '' };
       const classes = [column.number && 'number', column.wide && 'wide'].filter(Boolean).join(' ');
       const shared = { class: classes || null, 'data-title': column.title };
-      return place === 0
+      return index === 0
         ? h('th', { role: 'rowheader', scope: 'row', ...shared }, cell)
         : h('td', { role: 'cell', ...shared }, cell);
     });
@@ -129,12 +131,14 @@ export function table(label, columns, rows, properties = {}) {
  * Creates a definition list.
  * @param {[string, Child][]} pairs pairs with an empty value are omitted
  */
-export function facts(pairs) {
-  const said = pairs.filter(([, value]) => value !== null && value !== undefined && value !== '');
+export function definitionList(pairs) {
+  const nonEmpty = pairs.filter(
+    ([, value]) => value !== null && value !== undefined && value !== '',
+  );
   return h(
     'dl',
     { class: 'facts' },
-    ...said.map(([term, value]) => h('div', {}, h('dt', {}, term), h('dd', {}, value))),
+    ...nonEmpty.map(([term, value]) => h('div', {}, h('dt', {}, term), h('dd', {}, value))),
   );
 }
 
@@ -158,16 +162,16 @@ export function field(label, input, hint) {
 
 /**
  * Creates a status badge. Each severity has its own icon, so colour is never the only cue.
- * @param {'good' | 'warn' | 'bad' | 'idle'} mood
- * @param {string} word
+ * @param {'good' | 'warn' | 'bad' | 'idle'} severity
+ * @param {string} label
  */
-export function state(mood, word) {
-  const signs = { good: '●', warn: '▲', bad: '✕', idle: '○' };
+export function statusBadge(severity, label) {
+  const icons = { good: '●', warn: '▲', bad: '✕', idle: '○' };
   return h(
     'span',
-    { class: `state ${mood}` },
-    h('span', { 'aria-hidden': 'true', class: 'sign' }, signs[mood]),
-    word,
+    { class: `state ${severity}` },
+    h('span', { 'aria-hidden': 'true', class: 'sign' }, icons[severity]),
+    label,
   );
 }
 

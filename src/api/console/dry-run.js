@@ -1,39 +1,47 @@
 /**
  * Dry runs, which compare a table's current read results with those of a candidate module.
  */
-import { lines, pathOf, Problem } from './api.js';
-import { drawCase, fromText } from './counterexample.js';
-import { announce, facts, h, replace, state, table } from './dom.js';
-import { bytes, counted, digest, duration, number, plain, time } from './text.js';
+import { streamJsonLines, apiPath, Problem } from './api.js';
+import { renderViolation, parseViolation } from './counterexample.js';
+import { announce, definitionList, h, replace, statusBadge, table } from './dom.js';
+import {
+  formatBytes,
+  pluralize,
+  digest,
+  formatDuration,
+  formatNumber,
+  renderText,
+  renderTime,
+} from './text.js';
 import { section } from './ui.js';
-import { valueInJson } from './value.js';
+import { renderEmbeddedValue } from './value.js';
 
 /** @typedef {import('./types.js').DryRun} DryRun */
 /** @typedef {import('./types.js').Example} Example */
-/** @typedef {import('./types.js').Got} Got */
+/** @typedef {import('./types.js').ReadResult} ReadResult */
 /** @typedef {import('./types.js').Laws} Laws */
 
 /**
  * Performs a dry run, shows its progress and returns the report.
  * @param {string} name the table name
  * @param {Blob | { reconciler: string }} candidate
- * @param {{ limit: number, signal: AbortSignal, place: Element }} options
+ * @param {{ limit: number, signal: AbortSignal, container: Element }} options
  * @returns {Promise<DryRun>}
  */
-export async function run(name, candidate, { limit, signal, place }) {
+export async function runDryRun(name, candidate, { limit, signal, container }) {
   const isFile = candidate instanceof Blob;
-  const words = h('p', {}, 'Uploading the module…');
+  const message = h('p', {}, 'Uploading the module…');
   const bar = h('progress', { 'aria-label': 'Dry run' });
-  replace(place, words, bar);
-  const path = `${pathOf(name)}/dry-run${isFile ? `?limit=${limit}` : ''}`;
-  const answer = lines(path, {
+  replace(container, message, bar);
+  const path = `${apiPath(name)}/dry-run${isFile ? `?limit=${limit}` : ''}`;
+  const events = streamJsonLines(path, {
     method: 'POST',
     headers: { 'Content-Type': isFile ? 'application/wasm' : 'application/json' },
     body: isFile ? candidate : JSON.stringify({ ...candidate, limit }),
     signal,
   });
   let stage = '';
-  for await (const line of answer) {
+  for await (const line of events) {
     if (line.event === 'report') return line.report;
     if (line.event === 'error') throw new Problem(line.problem.status, line.problem);
     if (stage !== line.stage) {
@@ -42,10 +50,10 @@ export async function run(name, candidate, { limit, signal, place }) {
     }
     bar.max = line.partitions;
     bar.value = line.partitions_done;
-    words.textContent =
+    message.textContent =
       stage === 'laws'
         ? 'Checking the merge laws…'
-        : `Merging: ${counted(line.items, 'item')} read, ${number(line.tried)} tested…`;
+        : `Merging: ${pluralize(line.items, 'item')} read, ${formatNumber(line.tried)} tested…`;
   }
   throw new Problem(0, { code: 'unreachable', detail: 'The dry run ended without a report.' });
 }
@@ -54,8 +62,8 @@ export async function run(name, candidate, { limit, signal, place }) {
  * Renders the result of the law check as a status badge.
  * @param {Laws} laws
  */
-export function lawsOf(laws) {
-  const moods = /** @type {{ [verdict: string]: 'good' | 'warn' | 'bad' }} */ ({
+export function renderLawStatus(laws) {
+  const severities = /** @type {{ [verdict: string]: 'good' | 'warn' | 'bad' }} */ ({
     'built in': 'good',
     'no counterexample': 'good',
     unlawful: 'bad',
@@ -64,53 +72,53 @@ export function lawsOf(laws) {
     'built in': 'built in',
     unlawful: `failed: not ${laws.law}`,
   });
-  return state(moods[laws.verdict] ?? 'warn', texts[laws.verdict] ?? laws.text);
+  return statusBadge(severities[laws.verdict] ?? 'warn', texts[laws.verdict] ?? laws.text);
 }
 
 /** @param {Laws} laws */
 function lawSection(laws) {
   const text = laws.counterexample;
-  const found = text ? fromText(text) : null;
+  const violation = text ? parseViolation(text) : null;
   return section(
     'Law check',
-    h('div', { class: 'lead' }, lawsOf(laws)),
-    found && drawCase(found),
+    h('div', { class: 'lead' }, renderLawStatus(laws)),
+    violation && renderViolation(violation),
     text &&
       h(
         'details',
-        { open: !found },
+        { open: !violation },
         h('summary', {}, 'Show as text'),
-        h('pre', { class: 'value', tabindex: '0' }, plain(text, { lines: true })),
+        h('pre', { class: 'value', tabindex: '0' }, renderText(text, { lines: true })),
       ),
   );
 }
 
 /**
  * Renders a read result, highlighting the lines that do not occur in `other`.
- * @param {Got} got
- * @param {Got} other
+ * @param {ReadResult} result
+ * @param {ReadResult} other
  */
-function marked(got, other) {
-  const shown = valueInJson(got);
+function highlightChangedLines(result, other) {
+  const rendered = renderEmbeddedValue(result);
   const lines = (/** @type {Element} */ element) => (element.textContent ?? '').split('\n');
   /** @param {string} line */
-  const bare = (line) => line.replace(/,$/u, '');
-  if (other.outcome !== 'value' || shown.tagName !== 'PRE') return shown;
-  const others = new Set(lines(valueInJson(other)).map(bare));
-  const rows = lines(shown).flatMap((line, place) => [
-    place > 0 && '\n',
-    others.has(bare(line)) ? line : h('mark', {}, line),
+  const stripComma = (line) => line.replace(/,$/u, '');
+  if (other.outcome !== 'value' || rendered.tagName !== 'PRE') return rendered;
+  const others = new Set(lines(renderEmbeddedValue(other)).map(stripComma));
+  const rows = lines(rendered).flatMap((line, index) => [
+    index > 0 && '\n',
+    others.has(stripComma(line)) ? line : h('mark', {}, line),
   ]);
-  replace(shown, ...rows);
-  return shown;
+  replace(rendered, ...rows);
+  return rendered;
 }
 
 /**
- * @param {Got} got
- * @param {Got} other
+ * @param {ReadResult} result
+ * @param {ReadResult} other
  */
-function gets(got, other) {
-  const words = /** @type {{ [outcome: string]: string }} */ ({
+function renderReadResult(result, other) {
+  const labels = /** @type {{ [outcome: string]: string }} */ ({
     deleted: 'No value (deleted)',
     siblings: 'All siblings (not merged)',
     unresolved: 'All siblings (the module left the conflict unresolved)',
@@ -119,28 +127,35 @@ function gets(got, other) {
   return h(
     'div',
     {},
-    got.outcome === 'value' ? marked(got, other) : h('p', {}, words[got.outcome] ?? got.outcome),
-    got.cut && h('p', { class: 'muted' }, `Truncated. The full value is ${bytes(got.size_bytes ?? 0)}.`),
-    got.reason && h('p', { class: 'muted' }, plain(got.reason)),
+    result.outcome === 'value'
+      ? highlightChangedLines(result, other)
+      : h('p', {}, labels[result.outcome] ?? result.outcome),
+    result.cut &&
+      h(
+        'p',
+        { class: 'muted' },
+        `Truncated. The full value is ${formatBytes(result.size_bytes ?? 0)}.`,
+      ),
+    result.reason && h('p', { class: 'muted' }, renderText(result.reason)),
   );
 }
 
 /** @param {Example} example */
-function exampleOf(example) {
+function renderExample(example) {
   const { path, key, sort_key: sort, present, candidate, siblings, sibling_count: count } = example;
   const keys = path.split('/items/')[1] ?? '';
   const name = path.split('/')[3] ?? '';
-  const versions = siblings.map((one) =>
+  const siblingRows = siblings.map((sibling) =>
     h(
       'li',
       {},
       h(
         'p',
         { class: 'muted' },
-        one.node && `via ${one.node} `,
-        time(one.written_at, { precise: true }),
+        sibling.node && `via ${sibling.node} `,
+        renderTime(sibling.written_at, { precise: true }),
       ),
-      one.deleted ? h('p', {}, 'deleted') : valueInJson(one),
+      sibling.deleted ? h('p', {}, 'deleted') : renderEmbeddedValue(sibling),
     ),
   );
   return h(
@@ -152,20 +167,20 @@ function exampleOf(example) {
       h(
         'a',
         { href: `#/tables/${name}/items/${keys}` },
-        plain(sort === undefined ? key : `${key} / ${sort}`),
+        renderText(sort === undefined ? key : `${key} / ${sort}`),
       ),
     ),
     h(
       'div',
       { class: 'compare' },
-      h('div', {}, h('h5', {}, 'Current result'), gets(present, candidate)),
-      h('div', {}, h('h5', {}, 'New result'), gets(candidate, present)),
+      h('div', {}, h('h5', {}, 'Current result'), renderReadResult(present, candidate)),
+      h('div', {}, h('h5', {}, 'New result'), renderReadResult(candidate, present)),
     ),
     h(
       'details',
       {},
-      h('summary', {}, `Input: ${counted(count, 'sibling')}`),
-      h('ol', { class: 'plain' }, ...versions),
+      h('summary', {}, `Input: ${pluralize(count, 'sibling')}`),
+      h('ol', { class: 'plain' }, ...siblingRows),
     ),
   );
 }
@@ -175,36 +190,36 @@ function exampleOf(example) {
  * @param {number} count
  * @param {Example[] | undefined} examples
  */
-function examplesOf(title, count, examples = []) {
+function renderExamples(title, count, examples = []) {
   if (examples.length === 0) return null;
-  const shown = examples.length < count ? ` (${examples.length} shown)` : '';
+  const suffix = examples.length < count ? ` (${examples.length} shown)` : '';
   return h(
     'div',
     {},
-    h('h3', {}, `${title}: ${number(count)}${shown}`),
-    h('ul', { class: 'plain' }, ...examples.map(exampleOf)),
+    h('h3', {}, `${title}: ${formatNumber(count)}${suffix}`),
+    h('ul', { class: 'plain' }, ...examples.map(renderExample)),
   );
 }
 
 /** @param {DryRun} report */
-function verdict(report) {
+function renderSummary(report) {
   const { sibling_sets: sets, states, different, failed, unresolved, unreadable } = report;
-  const tried = sets + states;
-  if (tried === 0)
-    return state('idle', 'No item has siblings, so there was nothing to merge.');
+  const testedCount = sets + states;
+  if (testedCount === 0)
+    return statusBadge('idle', 'No item has siblings, so there was nothing to merge.');
   if (different + failed + unresolved + unreadable === 0) {
-    return state('good', `${counted(tried, 'item')} tested: no differences.`);
+    return statusBadge('good', `${pluralize(testedCount, 'item')} tested: no differences.`);
   }
   const parts = [
-    different > 0 && `${number(different)} would change`,
-    failed > 0 && `${number(failed)} would fail`,
-    unresolved > 0 && `${number(unresolved)} would be unresolved`,
-    unreadable > 0 && `${number(unreadable)} could not be read`,
+    different > 0 && `${formatNumber(different)} would change`,
+    failed > 0 && `${formatNumber(failed)} would fail`,
+    unresolved > 0 && `${formatNumber(unresolved)} would be unresolved`,
+    unreadable > 0 && `${formatNumber(unreadable)} could not be read`,
   ];
-  const bad = failed + unreadable > 0;
-  return state(
-    bad ? 'bad' : 'warn',
-    `${counted(tried, 'item')} tested: ${parts.filter(Boolean).join(', ')}.`,
+  const hasFailures = failed + unreadable > 0;
+  return statusBadge(
+    hasFailures ? 'bad' : 'warn',
+    `${pluralize(testedCount, 'item')} tested: ${parts.filter(Boolean).join(', ')}.`,
   );
 }
 
@@ -220,10 +235,10 @@ function renderCosts({ costs }) {
     if (!cost || cost.calls === 0) continue;
     rows.push([
       title,
-      number(cost.fuel.p50),
-      number(cost.fuel.max),
-      duration(cost.time_us.p50),
-      duration(cost.time_us.max),
+      formatNumber(cost.fuel.p50),
+      formatNumber(cost.fuel.max),
+      formatDuration(cost.time_us.p50),
+      formatDuration(cost.time_us.max),
     ]);
   }
   const titles = ['Median fuel', 'Max fuel', 'Median time', 'Max time'];
@@ -238,16 +253,16 @@ function renderCosts({ costs }) {
  * Renders the dry run reports in a `needs_confirm` error, which show the affected items.
  * @param {Problem} problem
  */
-export function harmOf(problem) {
-  const trials = /** @type {DryRun[]} */ (problem.document.trials ?? []);
-  return trials.map((report) =>
+export function renderImpact(problem) {
+  const reports = /** @type {DryRun[]} */ (problem.document.trials ?? []);
+  return reports.map((report) =>
     h(
       'section',
       { 'aria-label': `Impact on ${report.table}` },
-      examplesOf('Unreadable', report.unreadable, report.unreadable_examples),
-      examplesOf('Would fail', report.failed, report.failed_examples),
-      examplesOf('Would be unresolved', report.unresolved, report.unresolved_examples),
-      examplesOf('Would change', report.different, report.differences),
+      renderExamples('Unreadable', report.unreadable, report.unreadable_examples),
+      renderExamples('Would fail', report.failed, report.failed_examples),
+      renderExamples('Would be unresolved', report.unresolved, report.unresolved_examples),
+      renderExamples('Would change', report.different, report.differences),
     ),
   );
 }
@@ -256,23 +271,23 @@ export function harmOf(problem) {
  * Renders a complete dry run report.
  * @param {DryRun} report
  */
-export function reportOf(report) {
+export function renderReport(report) {
   const { candidate, present, items, complete, stopped, notes = [], printed = [] } = report;
   return [
     lawSection(candidate.laws),
     section(
       `Impact on ${report.table}`,
-      h('div', { class: 'lead' }, verdict(report)),
+      h('div', { class: 'lead' }, renderSummary(report)),
       h(
         'p',
         { class: 'muted' },
-        `${counted(items, 'item')} read (${complete ? 'entire table' : stopped === 'time' ? 'time limit reached' : 'item limit reached'}). Nothing was changed.`,
+        `${pluralize(items, 'item')} read (${complete ? 'entire table' : stopped === 'time' ? 'time limit reached' : 'item limit reached'}). Nothing was changed.`,
       ),
-      ...notes.map((note) => h('p', { class: 'muted' }, plain(note))),
-      examplesOf('Would change', report.different, report.differences),
-      examplesOf('Would fail', report.failed, report.failed_examples),
-      examplesOf('Would be unresolved', report.unresolved, report.unresolved_examples),
-      examplesOf('Unreadable', report.unreadable, report.unreadable_examples),
+      ...notes.map((note) => h('p', { class: 'muted' }, renderText(note))),
+      renderExamples('Would change', report.different, report.differences),
+      renderExamples('Would fail', report.failed, report.failed_examples),
+      renderExamples('Would be unresolved', report.unresolved, report.unresolved_examples),
+      renderExamples('Unreadable', report.unreadable, report.unreadable_examples),
       printed.length > 0 &&
         h(
           'div',
@@ -282,22 +297,27 @@ export function reportOf(report) {
             'ul',
             { class: 'plain' },
             ...printed.map(({ key, text }) =>
-              h('li', {}, h('h4', {}, plain(key)), h('pre', { class: 'value' }, plain(text, { lines: true }))),
+              h(
+                'li',
+                {},
+                h('h4', {}, renderText(key)),
+                h('pre', { class: 'value' }, renderText(text, { lines: true })),
+              ),
             ),
           ),
         ),
       renderCosts(report),
-      facts([
+      definitionList([
         [
           'Candidate module',
           h(
             'span',
             {},
             digest(candidate.digest),
-            ` ${candidate.kind}, ${bytes(candidate.size_bytes)}`,
+            ` ${candidate.kind}, ${formatBytes(candidate.size_bytes)}`,
           ),
         ],
-        ['Description', candidate.summary && plain(candidate.summary)],
+        ['Description', candidate.summary && renderText(candidate.summary)],
         [
           'Current module',
           present

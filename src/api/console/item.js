@@ -1,28 +1,28 @@
 /**
  * The item page: the value that reads return, the item's siblings and the state of each replica.
  */
-import { ask, isOutOfReach, pathOf, send, tell } from './api.js';
-import { announce, facts, h, replace, state, table } from './dom.js';
-import { definitionOf, valueOf } from './items.js';
+import { fetchJson, hasDotSegment, apiPath, send, sendJson } from './api.js';
+import { announce, definitionList, h, replace, statusBadge, table } from './dom.js';
+import { fetchTableDefinition, renderItemPreview } from './items.js';
 import { compact, isJson } from './json.js';
 import {
-  bytes,
-  bytesOf,
-  counted,
+  formatBytes,
+  decodeBase64,
+  pluralize,
   digest,
-  duration,
-  key,
-  keyInJson,
+  formatDuration,
+  renderKey,
+  keyField,
   keyText,
-  number,
-  plain,
-  time,
-  utf8,
+  formatNumber,
+  renderText,
+  renderTime,
+  decodeUtf8,
 } from './text.js';
-import { showStrict } from './strict.js';
-import { address, attempt, heading, section, tableAddress } from './ui.js';
-import { valueInJson, valueOfBytes, valueOfText } from './value.js';
-import { operate, remove, takesOperations, writeOver } from './write.js';
+import { showStrictItem } from './strict.js';
+import { routeUrl, runOrShowError, heading, section, tableUrl } from './ui.js';
+import { renderEmbeddedValue, renderBytesValue, renderTextValue } from './value.js';
+import { openOperationDialog, openDeleteDialog, usesDataType, openEditDialog } from './write.js';
 
 /** @typedef {import('./types.js').ExplainedSibling} ExplainedSibling */
 /** @typedef {import('./types.js').Explanation} Explanation */
@@ -53,130 +53,146 @@ const OUTCOMES = /** @type {{ [outcome: string]: ['good' | 'warn' | 'bad' | 'idl
  * @param {string[]} keys
  * @param {AbortSignal} signal
  */
-async function read(name, keys, signal) {
-  const response = await send(pathOf(name, keys), { signal, fine: [300, 404] });
+async function readItem(name, keys, signal) {
+  const response = await send(apiPath(name, keys), { signal, allowedStatuses: [300, 404] });
   const context = response.headers.get('Kinfold-Context');
-  const versions = Number(response.headers.get('Kinfold-Siblings') ?? 0);
-  if (response.status !== 200) return { context, versions };
+  const siblingCount = Number(response.headers.get('Kinfold-Siblings') ?? 0);
+  if (response.status !== 200) return { context, siblingCount };
   const type = response.headers.get('Content-Type') ?? '';
   const expires = response.headers.get('Kinfold-Expires') ?? '';
-  const value = utf8(new Uint8Array(await response.arrayBuffer()));
-  return { value, type, expires, context, versions };
+  const value = decodeUtf8(new Uint8Array(await response.arrayBuffer()));
+  return { value, type, expires, context, siblingCount };
 }
 
 /**
  * Renders one sibling as a card.
  * @param {ExplainedSibling} sibling
  * @param {StoredSibling | undefined} stored
- * @param {{ isDataType: boolean, isShown: boolean, keep: (() => void) | null }} options `hideValue`
+ * @param {{ isDataType: boolean, hideValue: boolean, onKeep: (() => void) | null }} options `hideValue`
  *   is set if the page already shows this value
  */
-function version(sibling, stored, { isDataType, isShown, keep }) {
-  const { node, written_at: written, deleted, size_bytes: size, held_by: held } = sibling;
-  const made = sibling.made_by_fold ? 'Merged on' : deleted ? 'Deleted via' : 'Written via';
-  const title = h('h3', {}, `${made} ${node}`);
-  const about = facts([
-    ['Content type', deleted ? null : plain(sibling.content_type)],
-    ['Size', deleted ? null : bytes(size)],
-    ['Expires', stored?.expires ? time(stored.expires) : null],
-    ['Stored on', held.join(', ')],
+function renderSibling(sibling, stored, { isDataType, hideValue, onKeep }) {
+  const { node, written_at: written, deleted, size_bytes: size, held_by: holders } = sibling;
+  const origin = sibling.made_by_fold ? 'Merged on' : deleted ? 'Deleted via' : 'Written via';
+  const title = h('h3', {}, `${origin} ${node}`);
+  const details = definitionList([
+    ['Content type', deleted ? null : renderText(sibling.content_type)],
+    ['Size', deleted ? null : formatBytes(size)],
+    ['Expires', stored?.expires ? renderTime(stored.expires) : null],
+    ['Stored on', holders.join(', ')],
     ['Dot', h('code', {}, sibling.dot)],
   ]);
   let value = null;
-  if (isShown) value = null;
+  if (hideValue) value = null;
   else if (isDataType)
     value = h('p', { class: 'muted' }, 'Internal state that only the module can decode.');
   else if (!deleted && stored?.value)
-    value = valueOfBytes(bytesOf(stored.value), stored.content_type);
-  else if (!deleted && stored) value = valueOfBytes(new Uint8Array(), stored.content_type);
+    value = renderBytesValue(decodeBase64(stored.value), stored.content_type);
+  else if (!deleted && stored) value = renderBytesValue(new Uint8Array(), stored.content_type);
   else if (!deleted)
-    value = h('p', { class: 'muted' }, 'This sibling was overwritten while the page loaded. Refresh the item.');
-  const button = keep && h('button', { onclick: keep }, 'Resolve with this value…');
+    value = h(
+      'p',
+      { class: 'muted' },
+      'This sibling was overwritten while the page loaded. Refresh the item.',
+    );
+  const button = onKeep && h('button', { onclick: onKeep }, 'Resolve with this value…');
   return h(
     'li',
-    { class: 'version' },
+    { class: 'sibling' },
     title,
-    time(written, { precise: true }),
+    renderTime(written, { precise: true }),
     value,
-    about,
+    details,
     button,
   );
 }
 
 /** @param {Explanation} explanation */
-function copies({ replicas }) {
-  const states = new Set(replicas.map((one) => one.state).filter(Boolean));
-  const saw = /** @type {{ [saw: string]: import('./dom.js').Child }} */ ({
-    nothing: state('idle', 'no data'),
-    failed: state('bad', 'failed'),
-    silent: state('idle', 'not awaited'),
+function renderReplicas({ replicas }) {
+  const states = new Set(replicas.map((replica) => replica.state).filter(Boolean));
+  const responseBadges = /** @type {{ [saw: string]: import('./dom.js').Child }} */ ({
+    nothing: statusBadge('idle', 'no data'),
+    failed: statusBadge('bad', 'failed'),
+    silent: statusBadge('idle', 'not awaited'),
   });
-  const rows = replicas.map((one) => [
-    one.node,
-    one.primary ? 'primary' : 'fallback',
-    one.saw === 'state' ? counted(one.siblings?.length ?? 0, 'sibling') : saw[one.saw],
-    one.state ? h('code', {}, one.state.slice(0, 12)) : '–',
+  const rows = replicas.map((replica) => [
+    replica.node,
+    replica.primary ? 'primary' : 'fallback',
+    replica.saw === 'state'
+      ? pluralize(replica.siblings?.length ?? 0, 'sibling')
+      : responseBadges[replica.saw],
+    replica.state ? h('code', {}, replica.state.slice(0, 12)) : '–',
   ]);
-  const columns = [{ title: 'Node' }, { title: 'Role' }, { title: 'Response' }, { title: 'State hash' }];
-  const words =
+  const columns = [
+    { title: 'Node' },
+    { title: 'Role' },
+    { title: 'Response' },
+    { title: 'State hash' },
+  ];
+  const message =
     states.size > 1
       ? 'The replicas differ. Read repair and anti-entropy will synchronize them.'
       : 'Replicas with the same state hash are in sync.';
-  return section('Replicas', h('p', { class: 'muted' }, words), table('Replicas', columns, rows));
+  return section('Replicas', h('p', { class: 'muted' }, message), table('Replicas', columns, rows));
 }
 
 /**
  * Renders the exact value that clients read. Avoids the copy in the explain response where
  * possible, because it has reordered fields and rounded numbers.
  * @param {Explanation} explanation
- * @param {StoredSibling | undefined} only the item's only sibling, if reads return it unchanged
- * @param {() => ReturnType<typeof read>} ask
+ * @param {StoredSibling | undefined} onlySibling the item's only sibling, if reads return it unchanged
+ * @param {() => ReturnType<typeof readItem>} fetchItem
  */
-async function answerOf(explanation, only, ask) {
-  if (only) return valueOfBytes(bytesOf(only.value ?? ''), only.content_type);
-  if (!['folded', 'rendered'].includes(explanation.outcome)) return valueInJson(explanation);
-  const { value, type } = await ask();
-  return value ? valueOfText(value, type) : valueInJson(explanation);
+async function renderExactValue(explanation, onlySibling, fetchItem) {
+  if (onlySibling)
+    return renderBytesValue(decodeBase64(onlySibling.value ?? ''), onlySibling.content_type);
+  if (!['folded', 'rendered'].includes(explanation.outcome))
+    return renderEmbeddedValue(explanation);
+  const { value, type } = await fetchItem();
+  return value ? renderTextValue(value, type) : renderEmbeddedValue(explanation);
 }
 
 /**
  * @param {View} view
  * @param {Table} definition
  * @param {string[]} keys
- * @param {Element} place
+ * @param {Element} container
  */
-async function showExplained(view, definition, keys, place) {
+async function showEventualItem(view, definition, keys, container) {
   const { signal } = view;
   const { name } = definition;
-  const path = pathOf(name, keys);
-  const all = view.query.get('all') ? '&r=all' : '';
+  const path = apiPath(name, keys);
+  const quorumParam = view.query.get('all') ? '&r=all' : '';
   const [explanation, stored, isDataType] = await Promise.all([
-    /** @type {Promise<Explanation>} */ (ask(`${path}?explain=true${all}`, { signal })),
-    /** @type {Promise<{ siblings?: StoredSibling[] }>} */ (
-      ask(`${path}?siblings=true`, { signal, fine: [404, 503] })
+    /** @type {Promise<Explanation>} */ (
+      fetchJson(`${path}?explain=true${quorumParam}`, { signal })
     ),
-    takesOperations(definition, signal),
+    /** @type {Promise<{ siblings?: StoredSibling[] }>} */ (
+      fetchJson(`${path}?siblings=true`, { signal, allowedStatuses: [404, 503] })
+    ),
+    usesDataType(definition, signal),
   ]);
-  const { siblings, outcome, reconciler, fuel, time_us: took } = explanation;
-  const [mood, words] = OUTCOMES[outcome] ?? ['idle', outcome];
-  announce(words);
-  const isThere = !['absent', 'deleted', 'refused'].includes(outcome);
-  const change = async () => {
-    await attempt(problems, 'Failed to load the item', async () => {
-      const now = await read(name, keys, signal);
+  const { siblings, outcome, reconciler, fuel, time_us: elapsedUs } = explanation;
+  const [severity, message] = OUTCOMES[outcome] ?? ['idle', outcome];
+  announce(message);
+  const exists = !['absent', 'deleted', 'refused'].includes(outcome);
+  const edit = async () => {
+    await runOrShowError(problems, 'Failed to load the item', async () => {
+      const current = await readItem(name, keys, signal);
       // If the dialog cannot show the new value, use the context of the siblings on the page, so
       // that the write never overwrites data the user has not seen.
       const { context = null } = explanation;
-      const seen = typeof now.value === 'string' ? {} : { context, versions: siblings.length };
-      writeOver(name, keys, { ...now, ...seen });
+      const displayed =
+        typeof current.value === 'string' ? {} : { context, siblingCount: siblings.length };
+      openEditDialog(name, keys, { ...current, ...displayed });
     });
   };
-  const settle = (/** @type {StoredSibling} */ one) => () => {
-    const value = utf8(bytesOf(one.value ?? ''));
+  const resolveWith = (/** @type {StoredSibling} */ sibling) => () => {
+    const value = decodeUtf8(decodeBase64(sibling.value ?? ''));
     if (value === null) return;
     const { context = null } = explanation;
-    const { content_type: type, expires = '' } = one;
-    writeOver(name, keys, { value, type, expires, context, versions: siblings.length });
+    const { content_type: type, expires = '' } = sibling;
+    openEditDialog(name, keys, { value, type, expires, context, siblingCount: siblings.length });
   };
   const problems = h('div');
   const buttons = h(
@@ -185,72 +201,99 @@ async function showExplained(view, definition, keys, place) {
     isDataType
       ? h(
           'button',
-          { onclick: () => operate(name, keys, definition.reconciler ?? '') },
+          { onclick: () => openOperationDialog(name, keys, definition.reconciler ?? '') },
           'Apply operation…',
         )
-      : h('button', { onclick: () => void change() }, isThere ? 'Edit…' : 'Create…'),
-    isThere &&
-      h('button', { onclick: () => remove(name, keys, explanation.context ?? null) }, 'Delete…'),
+      : h('button', { onclick: () => void edit() }, exists ? 'Edit…' : 'Create…'),
+    exists &&
+      h(
+        'button',
+        { onclick: () => openDeleteDialog(name, keys, explanation.context ?? null) },
+        'Delete…',
+      ),
     h(
       'button',
-      { id: 'again', onclick: () => void attempt(place, 'Failed to load the item', again) },
+      {
+        id: 'again',
+        onclick: () => void runOrShowError(container, 'Failed to load the item', refresh),
+      },
       'Refresh',
     ),
-    h('a', { href: address(['cluster'], { table: name, key: keys[0] ?? null }) }, 'Locate on the ring'),
+    h(
+      'a',
+      { href: routeUrl(['cluster'], { table: name, key: keys[0] ?? null }) },
+      'Locate on the ring',
+    ),
   );
-  const again = async () => {
-    await showExplained(view, definition, keys, place);
+  const refresh = async () => {
+    await showEventualItem(view, definition, keys, container);
     document.getElementById('again')?.focus();
   };
-  const only = outcome === 'value' && siblings.length === 1 ? stored.siblings?.[0] : undefined;
-  const value = await answerOf(explanation, only, () => read(name, keys, signal));
+  const onlySibling =
+    outcome === 'value' && siblings.length === 1 ? stored.siblings?.[0] : undefined;
+  const value = await renderExactValue(explanation, onlySibling, () =>
+    readItem(name, keys, signal),
+  );
   const hasValue = ['value', 'folded', 'rendered'].includes(outcome);
-  const ends = stored.siblings?.find((one) => one.expires)?.expires;
-  const answer = section(
+  const expiresAt = stored.siblings?.find((sibling) => sibling.expires)?.expires;
+  const resultSection = section(
     'Read result',
-    h('div', { class: 'lead' }, state(mood, words)),
+    h('div', { class: 'lead' }, statusBadge(severity, message)),
     hasValue && value,
-    explanation.reason && h('p', {}, 'Reason: ', plain(explanation.reason)),
-    h('p', { class: 'story' }, plain(explanation.story)),
-    facts([
+    explanation.reason && h('p', {}, 'Reason: ', renderText(explanation.reason)),
+    h('p', { class: 'story' }, renderText(explanation.story)),
+    definitionList([
       [
         'Reconciler',
         reconciler && typeof fuel === 'number'
           ? h('span', {}, reconciler.name, ' ', digest(reconciler.digest))
           : null,
       ],
-      ['Cost', typeof fuel === 'number' ? `${number(fuel)} fuel, ${duration(took ?? 0)}` : null],
-      ['Expires', siblings.length === 1 && ends ? time(ends) : null],
+      [
+        'Cost',
+        typeof fuel === 'number'
+          ? `${formatNumber(fuel)} fuel, ${formatDuration(elapsedUs ?? 0)}`
+          : null,
+      ],
+      ['Expires', siblings.length === 1 && expiresAt ? renderTime(expiresAt) : null],
     ]),
   );
-  const inOrder = [...siblings].sort((one, other) => (one.written_at < other.written_at ? -1 : 1));
-  const versions = inOrder.map((one) => {
-    const found = stored.siblings?.find(({ dot }) => dot === one.dot);
-    const isChoice = siblings.length > 1 && !isDataType && found?.value;
-    const isText = isChoice && utf8(bytesOf(found.value ?? '')) !== null;
-    const isShown = only !== undefined;
-    return version(one, found, { isDataType, isShown, keep: isText ? settle(found) : null });
+  const sorted = [...siblings].sort((left, right) => (left.written_at < right.written_at ? -1 : 1));
+  const siblingCards = sorted.map((sibling) => {
+    const storedSibling = stored.siblings?.find(({ dot }) => dot === sibling.dot);
+    const isSelectable = siblings.length > 1 && !isDataType && storedSibling?.value;
+    const isText = isSelectable && decodeUtf8(decodeBase64(storedSibling.value ?? '')) !== null;
+    const hideValue = onlySibling !== undefined;
+    return renderSibling(sibling, storedSibling, {
+      isDataType,
+      hideValue,
+      onKeep: isText ? resolveWith(storedSibling) : null,
+    });
   });
   replace(
-    place,
+    container,
     buttons,
     problems,
-    answer,
-    versions.length > 0 &&
+    resultSection,
+    siblingCards.length > 0 &&
       section(
-        versions.length === 1 ? 'Last write' : `${versions.length} siblings`,
-        versions.length > 1 &&
+        siblingCards.length === 1 ? 'Last write' : `${siblingCards.length} siblings`,
+        siblingCards.length > 1 &&
           h(
             'p',
             { class: 'muted' },
             'These values were written concurrently. To resolve the conflict, read the item and write it back with its causal context.',
           ),
-        h('ol', { class: versions.length > 1 ? 'versions many' : 'versions' }, ...versions),
+        h('ol', { class: siblingCards.length > 1 ? 'siblings many' : 'siblings' }, ...siblingCards),
       ),
-    copies(explanation),
-    !all &&
+    renderReplicas(explanation),
+    !quorumParam &&
       explanation.replicas.some(({ saw }) => saw === 'silent') &&
-      h('p', {}, h('a', { href: `${location.hash.split('?')[0]}?all=1` }, 'Read from all replicas')),
+      h(
+        'p',
+        {},
+        h('a', { href: `${location.hash.split('?')[0]}?all=1` }, 'Read from all replicas'),
+      ),
   );
 }
 
@@ -259,43 +302,48 @@ async function showExplained(view, definition, keys, place) {
  * @param {View} view
  * @param {Table} definition
  * @param {string[]} keys
- * @param {Element} place
+ * @param {Element} container
  */
-async function showFromBatch({ signal }, { name, consistency }, keys, place) {
+async function showFromBatch({ signal }, { name, consistency }, keys, container) {
   const request = {
     table: name,
-    ...keyInJson('partition_key', keys[0] ?? ''),
-    ...(keys[1] === undefined ? {} : keyInJson('sort_key', keys[1])),
+    ...keyField('partition_key', keys[0] ?? ''),
+    ...(keys[1] === undefined ? {} : keyField('sort_key', keys[1])),
   };
-  const { answers } = await tell('POST', 'v1/batch', { requests: [{ get: request }] }, signal);
+  const { answers } = await sendJson('POST', 'v1/batch', { requests: [{ get: request }] }, signal);
   /** @type {Item & { status: number, detail?: string }} */
   const item = answers[0];
-  const isThere = item.status === 200;
+  const exists = item.status === 200;
   const condition = consistency === 'strict' ? { tag: item.etag ?? null } : {};
-  const { content_type: type, context = null, siblings: versions = 0, expires = '' } = item;
-  const change = () => {
+  const { content_type: type, context = null, siblings: siblingCount = 0, expires = '' } = item;
+  const edit = () => {
     const text =
       typeof item.value === 'string' && !isJson(type) ? item.value : compact(item.value ?? null);
-    const start = isThere ? { value: bytes ? null : text, type: type ?? '', expires } : {};
-    writeOver(name, keys, { ...start, context, versions, ...condition });
+    const initial = exists ? { value: bytes ? null : text, type: type ?? '', expires } : {};
+    openEditDialog(name, keys, { ...initial, context, siblingCount, ...condition });
   };
-  const bytes = item.value_base64 === undefined ? null : bytesOf(item.value_base64);
+  const bytes = item.value_base64 === undefined ? null : decodeBase64(item.value_base64);
   const value = bytes
-    ? valueOfBytes(bytes, type)
-    : isThere && valueInJson({ value: item.value, content_type: type ?? null });
+    ? renderBytesValue(bytes, type)
+    : exists && renderEmbeddedValue({ value: item.value, content_type: type ?? null });
   replace(
-    place,
+    container,
     h(
       'p',
       { class: 'muted' },
       'Browsers cannot use this key in a URL, so only the value is shown. Use “kinfold get --explain” for details.',
     ),
-    section('Read result', isThere ? value : (item.detail ?? valueOf(item))),
+    section('Read result', exists ? value : (item.detail ?? renderItemPreview(item))),
     h(
       'div',
       { class: 'buttons' },
-      h('button', { onclick: change }, 'Edit…'),
-      isThere && h('button', { onclick: () => remove(name, keys, context, condition.tag) }, 'Delete…'),
+      h('button', { onclick: edit }, 'Edit…'),
+      exists &&
+        h(
+          'button',
+          { onclick: () => openDeleteDialog(name, keys, context, condition.tag) },
+          'Delete…',
+        ),
     ),
   );
 }
@@ -305,29 +353,29 @@ export function showItem(view) {
   const { main, path, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
   const keys = path.slice(3);
-  const place = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
-  const shown = keys.flatMap((one, rank) => [
-    rank > 0 && h('span', { class: 'muted' }, ' / '),
-    key(one),
+  const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
+  const keyParts = keys.flatMap((part, index) => [
+    index > 0 && h('span', { class: 'muted' }, ' / '),
+    renderKey(part),
   ]);
-  const crumbs = h(
+  const breadcrumbs = h(
     'p',
     { class: 'crumbs' },
-    h('a', { href: address(['tables']) }, 'Tables'),
+    h('a', { href: routeUrl(['tables']) }, 'Tables'),
     ' / ',
-    h('a', { href: tableAddress(name) }, plain(name)),
+    h('a', { href: tableUrl(name) }, renderText(name)),
     ' /',
   );
   replace(
     main,
-    crumbs,
-    heading(h('span', { 'aria-label': keys.map(keyText).join(' / ') }, ...shown)),
-    place,
+    breadcrumbs,
+    heading(h('span', { 'aria-label': keys.map(keyText).join(' / ') }, ...keyParts)),
+    container,
   );
-  void attempt(place, 'Failed to load the item', async () => {
-    const definition = await definitionOf(name, signal);
-    const usual = definition.consistency === 'strict' ? showStrict : showExplained;
-    const show = isOutOfReach(keys) ? showFromBatch : usual;
-    await show(view, definition, keys, place);
+  void runOrShowError(container, 'Failed to load the item', async () => {
+    const definition = await fetchTableDefinition(name, signal);
+    const defaultView = definition.consistency === 'strict' ? showStrictItem : showEventualItem;
+    const show = hasDotSegment(keys) ? showFromBatch : defaultView;
+    await show(view, definition, keys, container);
   });
 }

@@ -1,13 +1,21 @@
 /**
  * The Items tab: paginated scans, queries by partition key, and key prefix search.
  */
-import { ask, isCancelled, lines, pathOf } from './api.js';
-import { announce, field, h, replace, state, table } from './dom.js';
+import { fetchJson, isCancelled, streamJsonLines, apiPath } from './api.js';
+import { announce, field, h, replace, statusBadge, table } from './dom.js';
 import { tableHeading } from './tables.js';
-import { counted, key, keysOf, keyText, number, segment, time } from './text.js';
-import { address, attempt, failure, itemAddress } from './ui.js';
+import {
+  pluralize,
+  renderKey,
+  itemKeys,
+  keyText,
+  formatNumber,
+  encodeKey,
+  renderTime,
+} from './text.js';
+import { routeUrl, runOrShowError, renderError, itemUrl } from './ui.js';
 import { preview } from './value.js';
-import { takesOperations, transact, writeAnew } from './write.js';
+import { usesDataType, openTransactionDialog, openCreateDialog } from './write.js';
 
 /** @typedef {import('./types.js').Item} Item */
 /** @typedef {import('./types.js').Page} Page */
@@ -15,30 +23,30 @@ import { takesOperations, transact, writeAnew } from './write.js';
 /** @typedef {import('./ui.js').View} View */
 
 /** Items per page. Kept small for mobile screens and for tables with large values. */
-const PAGE_ITEMS = 50;
+const PAGE_SIZE = 50;
 /** A prefix search stops after this many matches. */
-const MAX_FOUND = 200;
+const MAX_SEARCH_RESULTS = 200;
 /** The minimum interval between progress updates during a search. */
-const TELL_MS = 250;
+const PROGRESS_INTERVAL_MS = 250;
 
 /**
  * @param {string} name
  * @param {Item} item
  */
-export function link(name, item) {
-  const keys = keysOf(item);
-  const shown = keys.flatMap((one, place) => [
-    place > 0 && h('span', { class: 'muted' }, ' / '),
-    key(one),
+export function itemLink(name, item) {
+  const keys = itemKeys(item);
+  const keyParts = keys.flatMap((part, index) => [
+    index > 0 && h('span', { class: 'muted' }, ' / '),
+    renderKey(part),
   ]);
-  return h('a', { href: itemAddress(name, keys) }, ...shown);
+  return h('a', { href: itemUrl(name, keys) }, ...keyParts);
 }
 
 /** @param {Item} item */
-export function valueOf(item) {
+export function renderItemPreview(item) {
   if (item.deleted) return h('span', { class: 'muted' }, item.expired ? 'expired' : 'deleted');
   if (item.conflict)
-    return state('warn', `${counted(item.conflict.length, 'sibling')} in conflict`);
+    return statusBadge('warn', `${pluralize(item.conflict.length, 'sibling')} in conflict`);
   return preview(item);
 }
 
@@ -46,7 +54,7 @@ export function valueOf(item) {
  * @param {string} name
  * @param {Item[]} items
  */
-export function list(name, items) {
+export function itemsTable(name, items) {
   const columns = [
     { title: 'Key' },
     { title: 'Value', wide: true },
@@ -54,10 +62,10 @@ export function list(name, items) {
     { title: 'Last modified', number: true },
   ];
   const rows = items.map((item) => [
-    link(name, item),
-    valueOf(item),
-    number(item.siblings ?? 1),
-    time(item.written_at, { distance: false }),
+    itemLink(name, item),
+    renderItemPreview(item),
+    formatNumber(item.siblings ?? 1),
+    renderTime(item.written_at, { distance: false }),
   ]);
   return table(`Items in ${name}`, columns, rows, { class: 'items' });
 }
@@ -68,54 +76,54 @@ export function list(name, items) {
  * @param {Item[]} items
  * @param {string | null} next
  */
-function size({ query }, items, next) {
-  const wanted = query.get('of');
-  const which = wanted === null ? '' : ` with partition key ${keyText(wanted)}`;
-  if (items.length === 0) return `No items${which}${query.get('cursor') ? ' on this page' : ''}.`;
+function pageCaption({ query }, items, next) {
+  const partitionKey = query.get('of');
+  const scope = partitionKey === null ? '' : ` with partition key ${keyText(partitionKey)}`;
+  if (items.length === 0) return `No items${scope}${query.get('cursor') ? ' on this page' : ''}.`;
   const rest = next ? ' (more available)' : query.get('cursor') ? ' (last page)' : '';
-  return `${counted(items.length, 'item')}${which}${rest}.`;
+  return `${pluralize(items.length, 'item')}${scope}${rest}.`;
 }
 
 /**
  * Shows the page of items that the URL selects.
  * @param {View} view
  * @param {Table} definition
- * @param {Element} place
+ * @param {Element} container
  */
-async function showPage(view, { name }, place) {
+async function showPage(view, { name }, container) {
   const { path, query, signal } = view;
-  const wanted = query.get('of');
-  const source = wanted === null ? `${pathOf(name)}/items` : pathOf(name, [wanted]);
+  const partitionKey = query.get('of');
+  const source = partitionKey === null ? `${apiPath(name)}/items` : apiPath(name, [partitionKey]);
   // The prefix is already percent-encoded, and a `+` in it is literal.
   const prefix = query.get('prefix');
-  const more = wanted !== null && prefix ? `&prefix=${prefix}` : '';
+  const prefixParam = partitionKey !== null && prefix ? `&prefix=${prefix}` : '';
   /** @type {Item[]} */
   const items = [];
   let next = query.get('cursor');
-  const words = h('p', { class: 'muted' });
+  const message = h('p', { class: 'muted' });
   const rows = h('div');
-  replace(place, words, rows);
+  replace(container, message, rows);
   // A node returns a short page if it is busy or skips many tombstones, so keep fetching.
   do {
     const cursor = next ? `&cursor=${next}` : '';
-    const limit = PAGE_ITEMS - items.length;
+    const limit = PAGE_SIZE - items.length;
     /** @type {Page} */
-    const page = await ask(`${source}?limit=${limit}${cursor}${more}`, { signal });
+    const page = await fetchJson(`${source}?limit=${limit}${cursor}${prefixParam}`, { signal });
     items.push(...page.items);
     next = page.cursor;
-    words.textContent = `${counted(items.length, 'item')} so far…`;
-    if (page.items.length > 0) replace(rows, list(name, items));
-  } while (next && items.length < PAGE_ITEMS);
-  words.textContent = size(view, items, next);
-  announce(words.textContent);
-  const same = { of: wanted, prefix };
-  const here = ['tables', path[1] ?? ''];
-  place.append(
+    message.textContent = `${pluralize(items.length, 'item')} so far…`;
+    if (page.items.length > 0) replace(rows, itemsTable(name, items));
+  } while (next && items.length < PAGE_SIZE);
+  message.textContent = pageCaption(view, items, next);
+  announce(message.textContent);
+  const filters = { of: partitionKey, prefix };
+  const route = ['tables', path[1] ?? ''];
+  container.append(
     h(
       'nav',
       { class: 'pages', 'aria-label': 'Pages' },
-      query.get('cursor') && h('a', { href: address(here, same) }, 'First page'),
-      next && h('a', { href: address(here, { ...same, cursor: next }) }, 'Next page'),
+      query.get('cursor') && h('a', { href: routeUrl(route, filters) }, 'First page'),
+      next && h('a', { href: routeUrl(route, { ...filters, cursor: next }) }, 'Next page'),
     ),
   );
 }
@@ -124,54 +132,59 @@ async function showPage(view, { name }, place) {
  * Scans the entire table for partition keys with a prefix, since no index covers them.
  * @param {View} view
  * @param {Table} definition
- * @param {Element} place
- * @param {string} beginning
+ * @param {Element} container
+ * @param {string} prefix
  */
-async function search({ signal }, { name }, place, beginning) {
+async function search({ signal }, { name }, container, prefix) {
   const controller = new AbortController();
   signal.addEventListener('abort', () => controller.abort());
-  const told = h('p', { role: 'status' }, 'Scanning keys…');
-  const found = h('ul', { class: 'Matching keys', 'aria-label': 'Keys found' });
+  const status = h('p', { role: 'status' }, 'Scanning keys…');
+  const results = h('ul', { class: 'Matching keys', 'aria-label': 'Keys found' });
   const stop = h('button', { onclick: () => controller.abort() }, 'Stop');
-  replace(place, h('div', { class: 'line' }, told, stop), found);
-  let seen = 0;
-  let toldAt = 0;
+  replace(container, h('div', { class: 'line' }, status, stop), results);
+  let scannedCount = 0;
+  let updatedAt = 0;
   let cursor = /** @type {string | null} */ ('');
-  const count = () => `${counted(found.children.length, 'key')} found, ${number(seen)} scanned`;
-  const end = (/** @type {string} */ words) => {
-    told.textContent = `${count()}${words}`;
+  const progressText = () =>
+    `${pluralize(results.children.length, 'key')} found, ${formatNumber(scannedCount)} scanned`;
+  const finish = (/** @type {string} */ message) => {
+    status.textContent = `${progressText()}${message}`;
     stop.remove();
     // The scan returns keys in ring order, so sort them for display.
-    const names = [...found.children].map((one) => ({ element: one, name: one.textContent ?? '' }));
+    const names = [...results.children].map((element) => ({
+      element,
+      name: element.textContent ?? '',
+    }));
     names.sort((left, right) => (left.name < right.name ? -1 : 1));
-    found.append(...names.map(({ element: one }) => one));
+    results.append(...names.map(({ element }) => element));
   };
   try {
     while (cursor !== null) {
-      const more = cursor ? `&cursor=${cursor}` : '';
-      const path = `${pathOf(name)}/items?keys_only=true&background=true${more}`;
-      for await (const line of lines(path, { signal: controller.signal })) {
+      const cursorParam = cursor ? `&cursor=${cursor}` : '';
+      const path = `${apiPath(name)}/items?keys_only=true&background=true${cursorParam}`;
+      for await (const line of streamJsonLines(path, { signal: controller.signal })) {
         if (line.cursor !== undefined) {
           cursor = line.cursor;
           continue;
         }
-        seen += 1;
-        if (line.partition_key?.startsWith(beginning)) found.append(h('li', {}, link(name, line)));
-        if (found.children.length >= MAX_FOUND) {
-          end('. Result limit reached; use a longer prefix.');
+        scannedCount += 1;
+        if (line.partition_key?.startsWith(prefix))
+          results.append(h('li', {}, itemLink(name, line)));
+        if (results.children.length >= MAX_SEARCH_RESULTS) {
+          finish('. Result limit reached; use a longer prefix.');
           return;
         }
-        if (performance.now() - toldAt > TELL_MS) {
-          toldAt = performance.now();
-          told.textContent = `${count()} so far…`;
+        if (performance.now() - updatedAt > PROGRESS_INTERVAL_MS) {
+          updatedAt = performance.now();
+          status.textContent = `${progressText()} so far…`;
         }
       }
     }
-    end('.');
+    finish('.');
   } catch (error) {
     if (signal.aborted) return;
-    end(isCancelled(error) ? ' (stopped).' : ' (failed).');
-    if (!isCancelled(error)) place.append(failure(error, 'Search failed'));
+    finish(isCancelled(error) ? ' (stopped).' : ' (failed).');
+    if (!isCancelled(error)) container.append(renderError(error, 'Search failed'));
   }
 }
 
@@ -180,15 +193,15 @@ async function search({ signal }, { name }, place, beginning) {
  * @param {View} view
  * @param {Table} definition
  */
-function finder({ query, path }, { name, sort_keys: isSorted }) {
-  const here = ['tables', path[1] ?? ''];
-  const wanted = query.get('of');
+function renderSearchForm({ query, path }, { name, sort_keys: hasSortKeys }) {
+  const route = ['tables', path[1] ?? ''];
+  const partitionKey = query.get('of');
   const input = h('input', {
     id: 'key-input',
     autocomplete: 'off',
     autocapitalize: 'off',
     spellcheck: 'false',
-    value: wanted === null ? query.get('begins') : keyText(wanted),
+    value: partitionKey === null ? query.get('begins') : keyText(partitionKey),
   });
   const sortInput = h('input', {
     id: 'prefix-input',
@@ -199,20 +212,20 @@ function finder({ query, path }, { name, sort_keys: isSorted }) {
   });
   const open = (/** @type {Event} */ event) => {
     event.preventDefault();
-    const chosen = segment(input.value);
-    location.hash = isSorted
-      ? address(here, { of: chosen, prefix: segment(sortInput.value) })
-      : itemAddress(name, [chosen]);
+    const encodedKey = encodeKey(input.value);
+    location.hash = hasSortKeys
+      ? routeUrl(route, { of: encodedKey, prefix: encodeKey(sortInput.value) })
+      : itemUrl(name, [encodedKey]);
   };
   const find = () => {
-    location.hash = address(here, { begins: input.value });
+    location.hash = routeUrl(route, { begins: input.value });
   };
   return h(
     'form',
     { class: 'line', role: 'search', onsubmit: open },
-    field(isSorted ? 'Partition key' : 'Key', input),
-    isSorted && field('Sort key prefix', sortInput),
-    h('button', { type: 'submit' }, isSorted ? 'Query' : 'Open'),
+    field(hasSortKeys ? 'Partition key' : 'Key', input),
+    hasSortKeys && field('Sort key prefix', sortInput),
+    h('button', { type: 'submit' }, hasSortKeys ? 'Query' : 'Open'),
     h('button', { type: 'button', onclick: find }, 'Search by key prefix'),
   );
 }
@@ -221,25 +234,25 @@ function finder({ query, path }, { name, sort_keys: isSorted }) {
 export function showItems(view) {
   const { main, path, query, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
-  const place = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
-  const above = h('div');
-  replace(main, tableHeading(name, 'Items'), above, place);
-  void attempt(place, 'Failed to load items', async () => {
-    const definition = await definitionOf(name, signal);
-    const isDataType = await takesOperations(definition, signal);
+  const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
+  const toolbar = h('div');
+  replace(main, tableHeading(name, 'Items'), toolbar, container);
+  void runOrShowError(container, 'Failed to load items', async () => {
+    const definition = await fetchTableDefinition(name, signal);
+    const isDataType = await usesDataType(definition, signal);
     const create =
       definition.api !== 'dynamodb' &&
       h(
         'div',
         { class: 'buttons' },
-        h('button', { onclick: () => writeAnew(definition, isDataType) }, 'Create item…'),
+        h('button', { onclick: () => openCreateDialog(definition, isDataType) }, 'Create item…'),
         definition.consistency === 'strict' &&
-          h('button', { onclick: () => transact(definition) }, 'Run transaction…'),
+          h('button', { onclick: () => openTransactionDialog(definition) }, 'Run transaction…'),
       );
-    replace(above, h('div', { class: 'apart' }, finder(view, definition), create));
-    const beginning = query.get('begins');
-    if (beginning) await search(view, definition, place, beginning);
-    else await showPage(view, definition, place);
+    replace(toolbar, h('div', { class: 'apart' }, renderSearchForm(view, definition), create));
+    const prefix = query.get('begins');
+    if (prefix) await search(view, definition, container, prefix);
+    else await showPage(view, definition, container);
   });
 }
 
@@ -250,11 +263,11 @@ export function showItems(view) {
  * @param {AbortSignal} signal
  * @returns {Promise<Table>}
  */
-export async function definitionOf(name, signal) {
-  const response = await ask(pathOf(name), { signal, fine: [403] });
+export async function fetchTableDefinition(name, signal) {
+  const response = await fetchJson(apiPath(name), { signal, allowedStatuses: [403] });
   if (response.name) return response;
-  const path = `${pathOf(name)}/items?limit=1&keys_only=true`;
+  const path = `${apiPath(name)}/items?limit=1&keys_only=true`;
   /** @type {Partial<Page>} */
-  const { items: [first] = [] } = await ask(path, { signal, fine: [403] });
-  return { name, sort_keys: first ? keysOf(first).length > 1 : false };
+  const { items: [first] = [] } = await fetchJson(path, { signal, allowedStatuses: [403] });
+  return { name, sort_keys: first ? itemKeys(first).length > 1 : false };
 }

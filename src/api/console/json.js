@@ -4,10 +4,10 @@
  */
 
 /** The number of significant decimal digits that a double always preserves. */
-const SURE_DIGITS = 15;
+const MAX_SAFE_DIGITS = 15;
 
 /** The source text of a number that may not fit in a double. */
-class Digits {
+class RawNumber {
   /** @param {string} source */
   constructor(source) {
     this.source = source;
@@ -29,8 +29,8 @@ export function parse(text) {
     const source = context?.source;
     if (typeof value !== 'number' || source === undefined || String(value) === source) return value;
     const digits = source.replace(/[eE].*$/u, '').replace(/^-?[0.]*|\./gu, '');
-    const isHeld = Number.isFinite(value) && digits.length <= SURE_DIGITS;
-    return isHeld ? value : new Digits(source);
+    const fitsInDouble = Number.isFinite(value) && digits.length <= MAX_SAFE_DIGITS;
+    return fitsInDouble ? value : new RawNumber(source);
   };
   return JSON.parse(text, /** @type {(name: string, value: any) => any} */ (keepDigits));
 }
@@ -42,7 +42,7 @@ export function parse(text) {
  * @returns {string}
  */
 export function compact(value, limit = Infinity) {
-  if (value instanceof Digits) return value.source;
+  if (value instanceof RawNumber) return value.source;
   if (typeof value === 'string' && value.length > limit) {
     return `${JSON.stringify(value.slice(0, limit)).slice(0, -1)}…`;
   }
@@ -65,25 +65,25 @@ export function compact(value, limit = Infinity) {
  * @param {string} text valid JSON
  */
 export function indent(text) {
-  const parts = text.match(/"[^"\\]*(?:\\.[^"\\]*)*"|[[\]{},:]|[^\s"[\]{},:]+/gu) ?? [];
+  const tokens = text.match(/"[^"\\]*(?:\\.[^"\\]*)*"|[[\]{},:]|[^\s"[\]{},:]+/gu) ?? [];
   let depth = 0;
-  let shown = '';
-  const line = () => `\n${'  '.repeat(depth)}`;
-  parts.forEach((part, place) => {
-    const before = parts[place - 1];
-    const isOpened = before === '{' || before === '[';
-    if (part === '}' || part === ']') {
+  let output = '';
+  const newline = () => `\n${'  '.repeat(depth)}`;
+  tokens.forEach((token, index) => {
+    const previous = tokens[index - 1];
+    const isOpened = previous === '{' || previous === '[';
+    if (token === '}' || token === ']') {
       depth -= 1;
-      shown += isOpened ? part : line() + part;
+      output += isOpened ? token : newline() + token;
     } else {
-      if (isOpened) shown += line();
-      if (part === '{' || part === '[') depth += 1;
-      shown += part;
-      if (part === ',') shown += line();
-      if (part === ':') shown += ' ';
+      if (isOpened) output += newline();
+      if (token === '{' || token === '[') depth += 1;
+      output += token;
+      if (token === ',') output += newline();
+      if (token === ':') output += ' ';
     }
   });
-  return shown;
+  return output;
 }
 
 /**
@@ -91,6 +91,6 @@ export function indent(text) {
  * @param {string | null | undefined} type
  */
 export function isJson(type) {
-  const bare = (type ?? '').split(';')[0]?.trim().toLowerCase() ?? '';
-  return bare === 'application/json' || bare.endsWith('+json');
+  const mediaType = (type ?? '').split(';')[0]?.trim().toLowerCase() ?? '';
+  return mediaType === 'application/json' || mediaType.endsWith('+json');
 }

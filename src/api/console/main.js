@@ -10,9 +10,9 @@ import { showIndexes } from './indexes.js';
 import { showItem } from './item.js';
 import { showItems } from './items.js';
 import { showModule } from './modules.js';
-import { showPlayground } from './playground.js';
+import { showModules } from './playground.js';
 import { showSettings, showTables } from './tables.js';
-import { address, askForKey, heading } from './ui.js';
+import { routeUrl, openKeyDialog, heading } from './ui.js';
 
 /** @typedef {import('./ui.js').View} View */
 
@@ -20,7 +20,7 @@ import { address, askForKey, heading } from './ui.js';
  * @param {string[]} path
  * @returns {((view: View) => unknown) | null}
  */
-function find(path) {
+function matchRoute(path) {
   const [area, name, part, ...keys] = path;
   switch (area) {
     case 'cluster':
@@ -33,7 +33,7 @@ function find(path) {
       if (part === 'changes') return showChanges;
       return part === 'items' && keys.length > 0 && keys.length < 3 ? showItem : null;
     case 'playground':
-      return name ? showModule : showPlayground;
+      return name ? showModule : showModules;
     default:
       return null;
   }
@@ -42,49 +42,49 @@ function find(path) {
 const main = /** @type {HTMLElement} */ (document.querySelector('main'));
 const keyButton = /** @type {HTMLElement} */ (document.getElementById('key'));
 let controller = new AbortController();
-let shown = '';
+let currentHash = '';
 
-function show() {
+function renderRoute() {
   const hash = location.hash.replace(/^#\/?/, '');
   if (!hash) {
     // Replace the history entry, or the back button would trigger this redirect again.
-    location.replace(address(['cluster']));
+    location.replace(routeUrl(['cluster']));
     return;
   }
-  const [place = '', query = ''] = hash.split('?');
-  const path = place.split('/');
+  const [pathname = '', query = ''] = hash.split('?');
+  const path = pathname.split('/');
   controller.abort();
   controller = new AbortController();
   for (const link of document.querySelectorAll('nav a')) {
-    const isHere = link.getAttribute('href') === `#/${path[0]}`;
-    if (isHere) link.setAttribute('aria-current', 'page');
+    const isCurrent = link.getAttribute('href') === `#/${path[0]}`;
+    if (isCurrent) link.setAttribute('aria-current', 'page');
     else link.removeAttribute('aria-current');
   }
   const view = { main, path, query: new URLSearchParams(query), signal: controller.signal };
-  const open = find(path);
+  const showView = matchRoute(path);
   main.className = '';
   replace(main);
-  if (open) open(view);
+  if (showView) showView(view);
   else replace(main, heading('Page not found'), 'Choose a page from the navigation bar.');
   const title = main.querySelector('h1');
   document.title = `${title?.textContent ?? 'Console'} · kinfold`;
   // Focus the heading after navigation, but keep the browser's default on the initial load.
-  if (shown && shown !== hash) title?.focus({ preventScroll: true });
-  if (shown && shown.split('?')[0] !== place) window.scrollTo(0, 0);
-  shown = hash;
+  if (currentHash && currentHash !== hash) title?.focus({ preventScroll: true });
+  if (currentHash && currentHash.split('?')[0] !== pathname) window.scrollTo(0, 0);
+  currentHash = hash;
 }
 
-function showKey() {
+function updateKeyButton() {
   keyButton.textContent = access.key ? 'Access key set' : 'Access key…';
 }
 
-window.addEventListener('hashchange', show);
-window.addEventListener('keychange', showKey);
-keyButton.addEventListener('click', askForKey);
+window.addEventListener('hashchange', renderRoute);
+window.addEventListener('keychange', updateKeyButton);
+keyButton.addEventListener('click', openKeyDialog);
 document.getElementById('skip')?.addEventListener('click', (event) => {
   event.preventDefault();
   main.focus();
 });
-showKey();
-show();
+updateKeyButton();
+renderRoute();
 announce('');

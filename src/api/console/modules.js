@@ -1,19 +1,27 @@
 /**
  * The page for a single module: health, version history and rollback.
  */
-import { ask, isCancelled, tell } from './api.js';
-import { announce, facts, h, refresh, replace, state, table } from './dom.js';
-import { harmOf, lawsOf } from './dry-run.js';
-import { bytes, counted, digest, number, plain, time } from './text.js';
+import { fetchJson, isCancelled, sendJson } from './api.js';
 import {
-  address,
-  confirm,
-  failure,
+  announce,
+  definitionList,
+  h,
+  replaceIfChanged,
+  replace,
+  statusBadge,
+  table,
+} from './dom.js';
+import { renderImpact, renderLawStatus } from './dry-run.js';
+import { formatBytes, pluralize, digest, formatNumber, renderText, renderTime } from './text.js';
+import {
+  routeUrl,
+  confirmAction,
+  renderError,
   heading,
-  isFinal,
-  repeat,
+  isPermanentError,
+  poll,
   section,
-  tableAddress,
+  tableUrl,
 } from './ui.js';
 
 /** @typedef {import('./types.js').Health} Health */
@@ -28,43 +36,43 @@ const POLL_MS = 3_000;
  *
  * @param {Health} health
  */
-export function failuresOf({ failures, refusals = 0 }) {
+export function failureCount({ failures, refusals = 0 }) {
   return failures - refusals;
 }
 
 /** @param {Health} health */
-function healthOf(health) {
-  const failures = failuresOf(health);
-  const {
-    folds,
-    refusals = 0,
-    failing_items: items,
-    spared,
-    last_failure: last,
-  } = health;
+function renderHealth(health) {
+  const failures = failureCount(health);
+  const { folds, refusals = 0, failing_items: items, spared, last_failure: last } = health;
   const regressed = health.regressed_items ?? 0;
-  const mood = health.quarantined_since
-    ? state('bad', 'Quarantined: reads return unmerged siblings')
+  const badge = health.quarantined_since
+    ? statusBadge('bad', 'Quarantined: reads return unmerged siblings')
     : regressed > 0
-      ? state('bad', `Rejects ${counted(regressed, 'item')} that another version accepts`)
-    : failures > 0
-      ? state('warn', 'Some calls have failed')
-      : state('good', 'No failures');
+      ? statusBadge('bad', `Rejects ${pluralize(regressed, 'item')} that another version accepts`)
+      : failures > 0
+        ? statusBadge('warn', 'Some calls have failed')
+        : statusBadge('good', 'No failures');
   return h(
     'div',
     {},
-    h('div', { class: 'lead' }, mood),
-    facts([
-      ['Merges', number(folds)],
-      ['Failures', number(failures)],
-      ['Rejected values', number(refusals)],
-      ['Failing items', number(items)],
-      ['Skipped calls', number(spared)],
-      ['Last failure', last && h('span', {}, time(last.at), ' ', plain(last.error))],
+    h('div', { class: 'lead' }, badge),
+    definitionList([
+      ['Merges', formatNumber(folds)],
+      ['Failures', formatNumber(failures)],
+      ['Rejected values', formatNumber(refusals)],
+      ['Failing items', formatNumber(items)],
+      ['Skipped calls', formatNumber(spared)],
+      ['Last failure', last && h('span', {}, renderTime(last.at), ' ', renderText(last.error))],
       [
         'Last regression',
         health.last_regression &&
-          h('span', {}, plain(health.last_regression.item), ' ', plain(health.last_regression.error)),
+          h(
+            'span',
+            {},
+            renderText(health.last_regression.item),
+            ' ',
+            renderText(health.last_regression.error),
+          ),
       ],
     ]),
   );
@@ -79,15 +87,15 @@ function versionsTable(module) {
     { title: 'Law check', wide: true },
     { title: 'Status' },
   ];
-  const rows = module.versions.map((one) => {
+  const rows = module.versions.map((version) => {
     const makeCurrent = () =>
-      confirm({
+      confirmAction({
         title: 'Roll back to this version?',
-        words: [
+        content: [
           h(
             'p',
             {},
-            digest(one.digest),
+            digest(version.digest),
             ` will become the current version on all nodes. Affected tables: ${module.tables.join(', ') || 'none'}.`,
           ),
           h(
@@ -96,28 +104,28 @@ function versionsTable(module) {
             'Merge results that have already been stored are not reverted.',
           ),
         ],
-        verb: 'Roll back',
-        what: 'Failed to roll back',
-        explain: harmOf,
-        act: async (signal, isConfirmed) => {
+        submitLabel: 'Roll back',
+        errorTitle: 'Failed to roll back',
+        explain: renderImpact,
+        action: async (signal, isConfirmed) => {
           const name = encodeURIComponent(module.name);
           const path = `v1/reconcilers/${name}/rollback${isConfirmed ? `?confirm=${name}` : ''}`;
-          await tell('POST', path, { digest: one.digest }, signal);
+          await sendJson('POST', path, { digest: version.digest }, signal);
           announce('Module rolled back.');
           window.dispatchEvent(new Event('hashchange'));
         },
       });
     return [
-      digest(one.digest),
-      one.uploaded_at ? time(one.uploaded_at, { distance: false }) : 'built in',
-      bytes(one.size_bytes),
-      lawsOf(one.laws),
-      one.current
-        ? state('good', 'current')
+      digest(version.digest),
+      version.uploaded_at ? renderTime(version.uploaded_at, { distance: false }) : 'built in',
+      formatBytes(version.size_bytes),
+      renderLawStatus(version.laws),
+      version.current
+        ? statusBadge('good', 'current')
         : h(
             'button',
             {
-              'aria-label': `Roll back… (${one.digest.slice(7, 19)})`,
+              'aria-label': `Roll back… (${version.digest.slice(7, 19)})`,
               onclick: makeCurrent,
             },
             'Roll back…',
@@ -130,54 +138,59 @@ function versionsTable(module) {
 /** @param {View} view */
 export function showModule({ main, path, signal }) {
   const name = decodeURIComponent(path[1] ?? '');
-  const about = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
+  const overview = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const health = h('div');
   const versions = h('div');
   const problem = h('div');
-  const crumbs = h(
+  const breadcrumbs = h(
     'p',
     { class: 'crumbs' },
-    h('a', { href: address(['playground']) }, 'Playground'),
+    h('a', { href: routeUrl(['playground']) }, 'Playground'),
     ' /',
   );
-  replace(main, crumbs, heading(plain(name)), problem, about, health, versions);
-  let seen = '';
-  void repeat(signal, POLL_MS, async () => {
+  replace(main, breadcrumbs, heading(renderText(name)), problem, overview, health, versions);
+  let renderedFingerprint = '';
+  void poll(signal, POLL_MS, async () => {
     try {
       /** @type {Module} */
-      const module = await ask(`v1/reconcilers/${encodeURIComponent(name)}`, { signal });
+      const module = await fetchJson(`v1/reconcilers/${encodeURIComponent(name)}`, { signal });
       replace(problem);
-      const links = module.tables.flatMap((one, place) => [
-        place > 0 && ', ',
-        h('a', { href: tableAddress(one) }, plain(one)),
+      const links = module.tables.flatMap((tableName, index) => [
+        index > 0 && ', ',
+        h('a', { href: tableUrl(tableName) }, renderText(tableName)),
       ]);
-      refresh(
-        about,
-        module.summary && h('p', {}, plain(module.summary)),
-        h('p', {}, ...(links.length > 0 ? ['Used by ', ...links, '.'] : ['Not used by any table.'])),
+      replaceIfChanged(
+        overview,
+        module.summary && h('p', {}, renderText(module.summary)),
+        h(
+          'p',
+          {},
+          ...(links.length > 0 ? ['Used by ', ...links, '.'] : ['Not used by any table.']),
+        ),
         h(
           'p',
           {},
           h(
             'a',
-            { href: address(['playground'], { module: name, table: module.tables[0] }) },
-            'Start a dry run',
+            { href: routeUrl(['playground'], { module: name, table: module.tables[0] }) },
+            'InitialFields a dry run',
           ),
         ),
       );
-      if (module.health) refresh(health, section('Health on this node', healthOf(module.health)));
+      if (module.health)
+        replaceIfChanged(health, section('Health on this node', renderHealth(module.health)));
       // These sections contain buttons, so re-render them only when the versions change.
-      const now = JSON.stringify([
+      const fingerprint = JSON.stringify([
         module.digest,
-        module.versions.map((one) => one.digest),
+        module.versions.map((version) => version.digest),
         module.history.length,
       ]);
-      if (now === seen) return true;
-      seen = now;
+      if (fingerprint === renderedFingerprint) return true;
+      renderedFingerprint = fingerprint;
       const history = [...module.history]
         .reverse()
-        .map(({ at, deed: action, digest: which, node }) =>
-          h('li', {}, time(at), ` ${action} `, digest(which), ` via ${node}`),
+        .map(({ at, deed: action, digest: versionDigest, node }) =>
+          h('li', {}, renderTime(at), ` ${action} `, digest(versionDigest), ` via ${node}`),
         );
       replace(
         versions,
@@ -186,10 +199,10 @@ export function showModule({ main, path, signal }) {
       );
     } catch (error) {
       if (!isCancelled(error) && problem.childElementCount === 0) {
-        replace(about);
-        replace(problem, failure(error, 'Failed to load the module'));
+        replace(overview);
+        replace(problem, renderError(error, 'Failed to load the module'));
       }
-      return !isFinal(error);
+      return !isPermanentError(error);
     }
     return true;
   });

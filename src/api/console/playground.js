@@ -1,13 +1,21 @@
 /**
  * The Modules page, which lists modules, dry-runs them on stored items and uploads them.
  */
-import { ask, isCancelled, pathOf, Problem, send, tell } from './api.js';
-import { drawCase, fromProblem } from './counterexample.js';
-import { announce, field, h, replace, state, table } from './dom.js';
-import { harmOf, lawsOf, reportOf, run } from './dry-run.js';
-import { failuresOf } from './modules.js';
-import { bytes, counted, number, plain } from './text.js';
-import { address, attempt, confirm, failure, heading, Mistake, section } from './ui.js';
+import { fetchJson, isCancelled, apiPath, Problem, send, sendJson } from './api.js';
+import { renderViolation, violationFromProblem } from './counterexample.js';
+import { announce, field, h, replace, statusBadge, table } from './dom.js';
+import { renderImpact, renderLawStatus, renderReport, runDryRun } from './dry-run.js';
+import { failureCount } from './modules.js';
+import { formatBytes, pluralize, formatNumber, renderText } from './text.js';
+import {
+  routeUrl,
+  runOrShowError,
+  confirmAction,
+  renderError,
+  heading,
+  InputError,
+  section,
+} from './ui.js';
 
 /** @typedef {import('./types.js').Module} Module */
 /** @typedef {import('./types.js').Table} Table */
@@ -16,13 +24,13 @@ import { address, attempt, confirm, failure, heading, Mistake, section } from '.
 /** The maximum module size that a node accepts. */
 const MAX_MODULE_BYTES = 8 << 20;
 /** The default number of items in a dry run, small enough to finish within seconds. */
-const USUAL_LIMIT = 1000;
-const MAX_LIMIT = 100_000;
+const DEFAULT_ITEM_LIMIT = 1000;
+const MAX_ITEM_LIMIT = 100_000;
 /** The first four bytes of every WebAssembly binary. */
-const MAGIC = [0x00, 0x61, 0x73, 0x6d];
+const WASM_MAGIC = [0x00, 0x61, 0x73, 0x6d];
 
 /** @param {string} name */
-const moduleAddress = (name) => address(['playground', encodeURIComponent(name)]);
+const moduleUrl = (name) => routeUrl(['playground', encodeURIComponent(name)]);
 
 /**
  * Throws if the file is too large or is not WebAssembly, which saves a failed upload.
@@ -30,13 +38,13 @@ const moduleAddress = (name) => address(['playground', encodeURIComponent(name)]
  */
 async function checkFile(file) {
   if (file.size > MAX_MODULE_BYTES) {
-    throw new Mistake(
-      `${file.name} is ${bytes(file.size)}; the maximum module size is ${bytes(MAX_MODULE_BYTES)}.`,
+    throw new InputError(
+      `${file.name} is ${formatBytes(file.size)}; the maximum module size is ${formatBytes(MAX_MODULE_BYTES)}.`,
     );
   }
-  const start = new Uint8Array(await file.slice(0, MAGIC.length).arrayBuffer());
-  if (!MAGIC.every((byte, place) => start[place] === byte)) {
-    throw new Mistake(
+  const start = new Uint8Array(await file.slice(0, WASM_MAGIC.length).arrayBuffer());
+  if (!WASM_MAGIC.every((byte, index) => start[index] === byte)) {
+    throw new InputError(
       `${file.name} is not a WebAssembly file. Build one with “kinfold reconciler build”.`,
     );
   }
@@ -46,83 +54,91 @@ async function checkFile(file) {
  * Opens the upload dialog, which lists the tables that the new version would affect.
  * @param {File} file
  * @param {Table[]} tables
- * @param {Table | undefined} tried
- * @param {Element} place receives the counterexample if the law check fails
+ * @param {Table | undefined} selectedTable
+ * @param {Element} container receives the counterexample if the law check fails
  */
-function push(file, tables, tried, place) {
-  const proposed = file.name
+function openUploadDialog(file, tables, selectedTable, container) {
+  const defaultName = file.name
     .replace(/\.wasm$/u, '')
     .replace(/[^\w-]+/gu, '-')
     .toLowerCase();
   const name = h('input', {
     id: 'push-name',
-    value: proposed,
+    value: defaultName,
     autocomplete: 'off',
     spellcheck: 'false',
   });
-  const use = h('input', { id: 'push-use', type: 'checkbox' });
+  const assignCheckbox = h('input', { id: 'push-use', type: 'checkbox' });
   const effect = h('p', { 'aria-live': 'polite' });
-  const tell_ = () => {
-    const users = tables.filter(
-      (one) => one.reconciler === name.value.trim() || (use.checked && one === tried),
+  const updateEffect = () => {
+    const affectedTables = tables.filter(
+      (definition) =>
+        definition.reconciler === name.value.trim() ||
+        (assignCheckbox.checked && definition === selectedTable),
     );
-    const names = users.map((one) => one.name).join(', ');
+    const names = affectedTables.map((definition) => definition.name).join(', ');
     effect.textContent = names
       ? `The module will take effect on all nodes for: ${names}.`
       : 'No table uses this name yet, so clients are not affected.';
   };
-  name.addEventListener('input', tell_);
-  use.addEventListener('input', tell_);
-  tell_();
-  let isPushed = false;
-  confirm({
+  name.addEventListener('input', updateEffect);
+  assignCheckbox.addEventListener('input', updateEffect);
+  updateEffect();
+  let isUploaded = false;
+  confirmAction({
     title: 'Upload this module?',
-    words: [
+    content: [
       field('Name', name),
       effect,
-      tried &&
+      selectedTable &&
         h(
           'p',
           { class: 'check' },
-          use,
+          assignCheckbox,
           h(
             'label',
-            { for: use.id },
-            `Use as the reconciler for ${tried.name} (currently ${tried.reconciler ?? 'none'})`,
+            { for: assignCheckbox.id },
+            `Use as the reconciler for ${selectedTable.name} (currently ${selectedTable.reconciler ?? 'none'})`,
           ),
         ),
     ],
-    verb: 'Upload',
-    what: () =>
-      isPushed
-        ? `Uploaded the module, but did not assign it to ${tried?.name}`
+    submitLabel: 'Upload',
+    errorTitle: () =>
+      isUploaded
+        ? `Uploaded the module, but did not assign it to ${selectedTable?.name}`
         : 'Failed to upload the module',
-    explain: harmOf,
-    act: async (signal, isConfirmed) => {
-      isPushed = false;
-      const chosen = name.value.trim();
-      if (!chosen) throw new Mistake('Enter a module name.');
-      /** @param {string} what */
-      const confirmed = (what) => (isConfirmed ? `?confirm=${encodeURIComponent(what)}` : '');
-      const path = `v1/reconcilers/${encodeURIComponent(chosen)}${confirmed(chosen)}`;
+    explain: renderImpact,
+    action: async (signal, isConfirmed) => {
+      isUploaded = false;
+      const moduleName = name.value.trim();
+      if (!moduleName) throw new InputError('Enter a module name.');
+      /** @param {string} target */
+      const confirmQuery = (target) =>
+        isConfirmed ? `?confirm=${encodeURIComponent(target)}` : '';
+      const path = `v1/reconcilers/${encodeURIComponent(moduleName)}${confirmQuery(moduleName)}`;
       const headers = { 'Content-Type': 'application/wasm' };
       try {
         await send(path, { method: 'PUT', headers, body: file, signal });
       } catch (error) {
         const example = error instanceof Problem && error.document.counterexample;
         if (example) {
-          const found = fromProblem(/** @type {import('./types.js').Counterexample} */ (example));
-          replace(place, section('Upload rejected: law check failed', drawCase(found)));
+          const violation = violationFromProblem(
+            /** @type {import('./types.js').Counterexample} */ (example),
+          );
+          replace(
+            container,
+            section('Upload rejected: law check failed', renderViolation(violation)),
+          );
         }
         throw error;
       }
-      isPushed = true;
-      if (tried && use.checked) {
-        const path = `${pathOf(tried.name)}${confirmed(tried.name)}`;
-        await tell('PATCH', path, { reconciler: chosen }, signal);
+      isUploaded = true;
+      if (selectedTable && assignCheckbox.checked) {
+        const path = `${apiPath(selectedTable.name)}${confirmQuery(selectedTable.name)}`;
+        await sendJson('PATCH', path, { reconciler: moduleName }, signal);
       }
       announce('Module uploaded.');
-      location.hash = moduleAddress(chosen);
+      location.hash = moduleUrl(moduleName);
     },
   });
 }
@@ -130,17 +146,17 @@ function push(file, tables, tried, place) {
 /** @param {Module[]} modules */
 function modulesTable(modules) {
   const rows = modules.map((module) => [
-    h('a', { href: moduleAddress(module.name) }, plain(module.name)),
+    h('a', { href: moduleUrl(module.name) }, renderText(module.name)),
     module.tables.join(', ') || '–',
     module.health?.quarantined_since
-      ? state('bad', 'quarantined')
+      ? statusBadge('bad', 'quarantined')
       : module.health?.regressed_items
-        ? state('bad', `rejects ${counted(module.health.regressed_items, 'item')}`)
-      : module.health && failuresOf(module.health) > 0
-        ? state('warn', counted(failuresOf(module.health), 'failure'))
-        : state('good', 'healthy'),
-    lawsOf(module.laws),
-    number(module.versions.length),
+        ? statusBadge('bad', `rejects ${pluralize(module.health.regressed_items, 'item')}`)
+        : module.health && failureCount(module.health) > 0
+          ? statusBadge('warn', pluralize(failureCount(module.health), 'failure'))
+          : statusBadge('good', 'healthy'),
+    renderLawStatus(module.laws),
+    formatNumber(module.versions.length),
   ]);
   const columns = [
     { title: 'Module' },
@@ -156,15 +172,15 @@ function modulesTable(modules) {
  * @param {View} view
  * @param {Table[]} tables
  * @param {Module[]} modules
- * @param {Element} place
+ * @param {Element} container
  */
-function showTrial({ query, signal }, tables, modules, place) {
+function showDryRunForm({ query, signal }, tables, modules, container) {
   /** @type {File | null} */
   let file = null;
   const outcome = h('div');
-  const chosen = h('p', { class: 'muted', 'aria-live': 'polite' }, 'or drop it here');
+  const fileInfo = h('p', { class: 'muted', 'aria-live': 'polite' }, 'or drop it here');
   const input = h('input', { id: 'module-file', type: 'file', accept: '.wasm,application/wasm' });
-  const known = h(
+  const moduleSelect = h(
     'select',
     { id: 'module-known' },
     h('option', { value: '' }, 'Selected file'),
@@ -178,30 +194,30 @@ function showTrial({ query, signal }, tables, modules, place) {
     id: 'dry-run-limit',
     type: 'number',
     min: '1',
-    max: String(MAX_LIMIT),
-    value: String(USUAL_LIMIT),
+    max: String(MAX_ITEM_LIMIT),
+    value: String(DEFAULT_ITEM_LIMIT),
   });
-  const pushButton = h('button', { type: 'button', hidden: true }, 'Upload module…');
-  const wanted = query.get('table');
-  if (wanted) tableInput.value = wanted;
-  known.value = query.get('module') ?? '';
+  const uploadButton = h('button', { type: 'button', hidden: true }, 'Upload module…');
+  const tableName = query.get('table');
+  if (tableName) tableInput.value = tableName;
+  moduleSelect.value = query.get('module') ?? '';
 
-  /** @param {File | undefined} given */
-  const take = (given) => {
-    if (!given) return;
-    file = given;
-    known.value = '';
-    chosen.textContent = bytes(given.size);
-    pushButton.hidden = false;
+  /** @param {File | undefined} selectedFile */
+  const selectFile = (selectedFile) => {
+    if (!selectedFile) return;
+    file = selectedFile;
+    moduleSelect.value = '';
+    fileInfo.textContent = formatBytes(selectedFile.size);
+    uploadButton.hidden = false;
     replace(outcome);
-    void attempt(outcome, 'Invalid module file', () => checkFile(given)).then(() => {
-      pushButton.hidden = outcome.childElementCount > 0;
+    void runOrShowError(outcome, 'Invalid module file', () => checkFile(selectedFile)).then(() => {
+      uploadButton.hidden = outcome.childElementCount > 0;
     });
   };
-  input.addEventListener('change', () => take(input.files?.[0]));
-  pushButton.addEventListener('click', () => {
-    const tried = tables.find(({ name }) => name === tableInput.value);
-    if (file) push(file, tables, tried, outcome);
+  input.addEventListener('change', () => selectFile(input.files?.[0]));
+  uploadButton.addEventListener('click', () => {
+    const selectedTable = tables.find(({ name }) => name === tableInput.value);
+    if (file) openUploadDialog(file, tables, selectedTable, outcome);
   });
 
   let controller = new AbortController();
@@ -210,68 +226,72 @@ function showTrial({ query, signal }, tables, modules, place) {
     event.preventDefault();
     controller.abort();
     controller = new AbortController();
-    const ours = controller;
+    const runController = controller;
     const progress = h('div');
-    const stop = h('button', { type: 'button', onclick: () => ours.abort() }, 'Stop');
+    const stop = h('button', { type: 'button', onclick: () => runController.abort() }, 'Stop');
     replace(outcome, progress, stop);
     try {
-      const candidate = known.value ? { reconciler: known.value } : file;
+      const candidate = moduleSelect.value ? { reconciler: moduleSelect.value } : file;
       if (!candidate)
-        throw new Mistake('Choose a module first: a .wasm file or an installed module.');
+        throw new InputError('Choose a module first: a .wasm file or an installed module.');
       if (candidate instanceof File) await checkFile(candidate);
       if (tables.length === 0) {
-        throw new Mistake(
+        throw new InputError(
           'A dry run needs a table. To check only the merge laws, use “kinfold reconciler check”.',
         );
       }
-      const options = { limit: Number(limit.value), signal: ours.signal, place: progress };
-      const report = await run(tableInput.value, candidate, options);
-      replace(outcome, ...reportOf(report));
+      const options = {
+        limit: Number(limit.value),
+        signal: runController.signal,
+        container: progress,
+      };
+      const report = await runDryRun(tableInput.value, candidate, options);
+      replace(outcome, ...renderReport(report));
       const title = outcome.querySelector('h2');
       title?.setAttribute('tabindex', '-1');
       title?.focus();
       announce('Dry run complete.');
     } catch (error) {
-      if (signal.aborted || ours !== controller) return;
+      if (signal.aborted || runController !== controller) return;
       if (isCancelled(error))
         replace(outcome, h('p', { role: 'status' }, 'Stopped. Nothing was changed.'));
-      else replace(outcome, failure(error, 'Dry run failed'));
+      else replace(outcome, renderError(error, 'Dry run failed'));
     }
   };
 
-  const zone = h(
+  const dropZone = h(
     'div',
     { class: 'drop' },
     h('label', { for: input.id }, 'Module file (.wasm)'),
     input,
-    chosen,
+    fileInfo,
   );
-  zone.addEventListener('dragover', (event) => {
+  dropZone.addEventListener('dragover', (event) => {
     event.preventDefault();
-    zone.classList.add('over');
+    dropZone.classList.add('over');
   });
-  zone.addEventListener('dragleave', () => zone.classList.remove('over'));
-  zone.addEventListener('drop', (event) => {
+  dropZone.addEventListener('dragleave', () => dropZone.classList.remove('over'));
+  dropZone.addEventListener('drop', (event) => {
     event.preventDefault();
-    zone.classList.remove('over');
+    dropZone.classList.remove('over');
     if (!event.dataTransfer?.files.length) return;
     input.files = event.dataTransfer.files;
-    take(input.files[0]);
+    selectFile(input.files[0]);
   });
   replace(
-    place,
+    container,
     h(
       'form',
       { onsubmit: start, novalidate: true },
-      zone,
+      dropZone,
       h(
         'div',
         { class: 'line' },
-        field('Module', known),
+        field('Module', moduleSelect),
         field('Table', tableInput),
         field('Item limit', limit),
-        h('button', { type: 'submit', class: 'primary' }, 'Start dry run'),
-        pushButton,
+        h('button', { type: 'submit', class: 'primary' }, 'InitialFields dry run'),
+        uploadButton,
       ),
     ),
     outcome,
@@ -279,9 +299,9 @@ function showTrial({ query, signal }, tables, modules, place) {
 }
 
 /** @param {View} view */
-export function showPlayground(view) {
+export function showModules(view) {
   const { main, signal } = view;
-  const trial = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
+  const dryRunPanel = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const list = h('div');
   replace(
     main,
@@ -291,18 +311,18 @@ export function showPlayground(view) {
       { class: 'muted' },
       'Upload a module, or test it first with a dry run on a table’s items. A dry run does not install the module or affect clients.',
     ),
-    trial,
+    dryRunPanel,
     list,
   );
-  void attempt(trial, 'Failed to load tables and modules', async () => {
+  void runOrShowError(dryRunPanel, 'Failed to load tables and modules', async () => {
     const [{ tables }, { reconcilers = [] }] = await Promise.all([
-      /** @type {Promise<{ tables: Table[] }>} */ (ask('v1/tables', { signal })),
+      /** @type {Promise<{ tables: Table[] }>} */ (fetchJson('v1/tables', { signal })),
       // An access key may permit dry runs on a table without permitting a list of all modules.
       /** @type {Promise<{ reconcilers?: Module[] }>} */ (
-        ask('v1/reconcilers', { signal, fine: [403] })
+        fetchJson('v1/reconcilers', { signal, allowedStatuses: [403] })
       ),
     ]);
-    showTrial(view, tables, reconcilers, trial);
+    showDryRunForm(view, tables, reconcilers, dryRunPanel);
     if (reconcilers.length > 0)
       replace(list, section('Installed modules', modulesTable(reconcilers)));
   });

@@ -3,19 +3,19 @@
  * outermost track is the first primary.
  */
 import { h, svg } from './dom.js';
-import { counted, number } from './text.js';
+import { pluralize, formatNumber } from './text.js';
 
 /** @typedef {import('./types.js').Ring} Ring */
 
 /** The number of distinguishable node colours. Additional nodes are grey. */
-const COLOURS = 8;
+const COLOUR_COUNT = 8;
 /** The maximum number of sectors. With more, each would be narrower than a pixel. */
-const MAX_PLACES = 1024;
+const MAX_SECTORS = 1024;
 /** The maximum number of replicas per partition that fit in the drawing. */
 const MAX_TRACKS = 5;
 const SIZE = 320;
-const OUTER = 150;
-const INNER = 78;
+const OUTER_RADIUS = 150;
+const INNER_RADIUS = 78;
 
 /**
  * @param {number} turn the fraction of a full circle, clockwise from the top
@@ -53,11 +53,11 @@ function arc(from, to, outer, inner) {
  * @param {string | undefined} name
  */
 function colour(ring, name) {
-  const place = ring.nodes
+  const index = ring.nodes
     .map(({ node }) => node)
     .sort()
     .indexOf(name ?? '');
-  return place >= 0 && place < COLOURS ? `n${place}` : 'n-other';
+  return index >= 0 && index < COLOUR_COUNT ? `n${index}` : 'n-other';
 }
 
 /**
@@ -65,64 +65,64 @@ function colour(ring, name) {
  * @param {Ring} ring
  * @param {number} track
  */
-function pieces(ring, track) {
-  const places = Math.min(ring.owners.length, MAX_PLACES);
-  const step = ring.owners.length / places;
+function arcsByNode(ring, track) {
+  const sectorCount = Math.min(ring.owners.length, MAX_SECTORS);
+  const step = ring.owners.length / sectorCount;
   /** @type {Map<number, [number, number][]>} */
-  const found = new Map();
-  let begun = 0;
-  /** @param {number} place */
-  const owner = (place) => ring.owners[Math.floor(place * step)]?.[track];
-  for (let place = 1; place <= places; place += 1) {
-    if (place < places && owner(place) === owner(begun)) continue;
-    const node = owner(begun);
+  const result = new Map();
+  let arcStart = 0;
+  /** @param {number} index */
+  const primaryAt = (index) => ring.owners[Math.floor(index * step)]?.[track];
+  for (let index = 1; index <= sectorCount; index += 1) {
+    if (index < sectorCount && primaryAt(index) === primaryAt(arcStart)) continue;
+    const node = primaryAt(arcStart);
     if (node !== undefined) {
-      const pieces = found.get(node) ?? [];
-      pieces.push([begun / places, place / places]);
-      found.set(node, pieces);
+      const arcs = result.get(node) ?? [];
+      arcs.push([arcStart / sectorCount, index / sectorCount]);
+      result.set(node, arcs);
     }
-    begun = place;
+    arcStart = index;
   }
-  return found;
+  return result;
 }
 
 /**
  * @param {Ring} ring
- * @param {{ partition?: number | null, picked?: string | null }} [options] the partition to mark
+ * @param {{ partition?: number | null, selected?: string | null }} [options] the partition to mark
  *   and the node to highlight
  */
-export function drawRing(ring, { partition = null, picked = null } = {}) {
+export function drawRing(ring, { partition = null, selected = null } = {}) {
   const tracks = Math.min(Math.max(0, ...ring.owners.map((owners) => owners.length)), MAX_TRACKS);
-  const width = (OUTER - INNER) / Math.max(tracks, 1);
-  const words = `Hash ring with ${counted(ring.partitions, 'partition')}. The adjacent table lists the partitions per node.`;
+  const width = (OUTER_RADIUS - INNER_RADIUS) / Math.max(tracks, 1);
+  const label = `Hash ring with ${pluralize(ring.partitions, 'partition')}. The adjacent table lists the partitions per node.`;
   const drawing = svg('svg', {
     viewBox: `0 0 ${SIZE} ${SIZE}`,
     role: 'img',
-    'aria-label': words,
-    class: picked === null ? 'ring' : 'ring has-selection',
+    'aria-label': label,
+    class: selected === null ? 'ring' : 'ring has-selection',
   });
   for (let track = 0; track < tracks; track += 1) {
-    const outer = OUTER - track * width;
-    for (const [node, parts] of pieces(ring, track)) {
+    const outer = OUTER_RADIUS - track * width;
+    for (const [node, parts] of arcsByNode(ring, track)) {
       const d = parts.map(([from, to]) => arc(from, to, outer, outer - width + 2)).join('');
       const name = ring.nodes[node]?.node;
-      const more = picked !== null && name === picked ? ' picked' : '';
-      drawing.append(svg('path', { d, class: colour(ring, name) + more }));
+      const selectedClass = selected !== null && name === selected ? ' selected' : '';
+      drawing.append(svg('path', { d, class: colour(ring, name) + selectedClass }));
     }
   }
   const middle = { x: SIZE / 2, 'text-anchor': 'middle' };
   if (partition === null) {
     drawing.append(
-      svg('text', { ...middle, y: SIZE / 2 + 4, class: 'large' }, number(ring.partitions)),
+      svg('text', { ...middle, y: SIZE / 2 + 4, class: 'large' }, formatNumber(ring.partitions)),
       svg('text', { ...middle, y: SIZE / 2 + 22 }, 'partitions'),
     );
   } else {
     const turn = (partition + 0.5) / ring.partitions;
-    const d = `M${point(turn, INNER - 16)}L${point(turn, OUTER + 8)}`;
+    const d = `M${point(turn, INNER_RADIUS - 16)}L${point(turn, OUTER_RADIUS + 8)}`;
     drawing.append(
       svg('path', { d, class: 'needle' }),
-      svg('text', { ...middle, y: SIZE / 2 + 4, class: 'large' }, number(partition)),
-      svg('text', { ...middle, y: SIZE / 2 + 22 }, `of ${number(ring.partitions)}`),
+      svg('text', { ...middle, y: SIZE / 2 + 4, class: 'large' }, formatNumber(partition)),
+      svg('text', { ...middle, y: SIZE / 2 + 22 }, `of ${formatNumber(ring.partitions)}`),
     );
   }
   return drawing;
@@ -132,7 +132,7 @@ export function drawRing(ring, { partition = null, picked = null } = {}) {
  * Counts each node's partitions, in total and as first primary.
  * @param {Ring} ring
  */
-export function shares(ring) {
+export function partitionCounts(ring) {
   const counts = ring.nodes.map(({ node }) => ({ node, first: 0, all: 0 }));
   for (const owners of ring.owners) {
     owners.forEach((node, rank) => {
@@ -142,7 +142,7 @@ export function shares(ring) {
       if (rank === 0) count.first += 1;
     });
   }
-  return counts.sort((one, other) => (one.node < other.node ? -1 : 1));
+  return counts.sort((left, right) => (left.node < right.node ? -1 : 1));
 }
 
 /**

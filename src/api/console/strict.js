@@ -2,23 +2,27 @@
  * The item page for strict tables. Edits are conditional on the ETag of the displayed value, which
  * prevents lost updates.
  */
-import { ask, pathOf, send } from './api.js';
-import { announce, facts, h, replace, state, table } from './dom.js';
-import { plain, utf8 } from './text.js';
-import { address, attempt, section } from './ui.js';
-import { valueOfText } from './value.js';
-import { operate, remove, takesOperations, writeOver } from './write.js';
+import { fetchJson, apiPath, send } from './api.js';
+import { announce, definitionList, h, replace, statusBadge, table } from './dom.js';
+import { renderText, decodeUtf8 } from './text.js';
+import { routeUrl, runOrShowError, section } from './ui.js';
+import { renderTextValue } from './value.js';
+import { openOperationDialog, openDeleteDialog, usesDataType, openEditDialog } from './write.js';
 
 /** @typedef {import('./types.js').Explanation} Explanation */
 /** @typedef {import('./types.js').Table} Table */
 /** @typedef {import('./ui.js').View} View */
 
 /** @param {Explanation} explanation */
-function nodes({ replicas, leader }) {
+function renderRaftGroup({ replicas, leader }) {
   const rows = replicas.map(({ node }) => [node, node === leader ? 'leader' : '–']);
   const columns = [{ title: 'Node' }, { title: 'Role' }];
-  const words = 'A write commits once a majority of these nodes has stored it.';
-  return section('Raft group', h('p', { class: 'muted' }, words), table('Raft group', columns, rows));
+  const message = 'A write commits once a majority of these nodes has stored it.';
+  return section(
+    'Raft group',
+    h('p', { class: 'muted' }, message),
+    table('Raft group', columns, rows),
+  );
 }
 
 /**
@@ -26,13 +30,13 @@ function nodes({ replicas, leader }) {
  * @param {string} path
  * @param {AbortSignal} signal
  */
-async function read(path, signal) {
-  const response = await send(path, { signal, fine: [404] });
+async function readItem(path, signal) {
+  const response = await send(path, { signal, allowedStatuses: [404] });
   const tag = response.headers.get('ETag');
   if (response.status === 404) return { tag: null };
   const type = response.headers.get('Content-Type') ?? '';
   const expires = response.headers.get('Kinfold-Expires') ?? '';
-  const value = utf8(new Uint8Array(await response.arrayBuffer()));
+  const value = decodeUtf8(new Uint8Array(await response.arrayBuffer()));
   return { value, type, expires, tag };
 }
 
@@ -40,61 +44,74 @@ async function read(path, signal) {
  * @param {View} view
  * @param {Table} definition
  * @param {string[]} keys
- * @param {Element} place
+ * @param {Element} container
  */
-export async function showStrict(view, definition, keys, place) {
+export async function showStrictItem(view, definition, keys, container) {
   const { signal } = view;
   const { name } = definition;
-  const path = pathOf(name, keys);
-  const [now, explanation, isDataType] = await Promise.all([
-    read(path, signal),
-    /** @type {Promise<Explanation>} */ (ask(`${path}?explain=true`, { signal })),
-    takesOperations(definition, signal),
+  const path = apiPath(name, keys);
+  const [current, explanation, isDataType] = await Promise.all([
+    readItem(path, signal),
+    /** @type {Promise<Explanation>} */ (fetchJson(`${path}?explain=true`, { signal })),
+    usesDataType(definition, signal),
   ]);
-  const isThere = now.tag !== null;
-  const words = isThere ? 'Latest committed value' : 'Item not found';
-  announce(words);
+  const exists = current.tag !== null;
+  const message = exists ? 'Latest committed value' : 'Item not found';
+  announce(message);
   const problems = h('div');
-  const again = async () => {
-    await showStrict(view, definition, keys, place);
+  const refresh = async () => {
+    await showStrictItem(view, definition, keys, container);
     document.getElementById('again')?.focus();
   };
-  const write = isDataType
+  const writeButton = isDataType
     ? h(
         'button',
-        { onclick: () => operate(name, keys, definition.reconciler ?? '') },
+        { onclick: () => openOperationDialog(name, keys, definition.reconciler ?? '') },
         'Apply operation…',
       )
     : h(
         'button',
-        { onclick: () => writeOver(name, keys, { ...now, context: null, versions: 1 }) },
-        isThere ? 'Edit…' : 'Create…',
+        {
+          onclick: () => openEditDialog(name, keys, { ...current, context: null, siblingCount: 1 }),
+        },
+        exists ? 'Edit…' : 'Create…',
       );
-  const deletion = h('button', { onclick: () => remove(name, keys, null, now.tag) }, 'Delete…');
+  const deleteButton = h(
+    'button',
+    { onclick: () => openDeleteDialog(name, keys, null, current.tag) },
+    'Delete…',
+  );
   // DynamoDB tables can only be written through the DynamoDB API.
-  const isOwn = definition.api !== 'dynamodb';
+  const isWritable = definition.api !== 'dynamodb';
   const buttons = h(
     'div',
     { class: 'buttons' },
-    isOwn && write,
-    isOwn && isThere && deletion,
+    isWritable && writeButton,
+    isWritable && exists && deleteButton,
     h(
       'button',
-      { id: 'again', onclick: () => void attempt(problems, 'Failed to load the item', again) },
+      {
+        id: 'again',
+        onclick: () => void runOrShowError(problems, 'Failed to load the item', refresh),
+      },
       'Refresh',
     ),
-    h('a', { href: address(['cluster'], { table: name, key: keys[0] ?? null }) }, 'Locate on the ring'),
+    h(
+      'a',
+      { href: routeUrl(['cluster'], { table: name, key: keys[0] ?? null }) },
+      'Locate on the ring',
+    ),
   );
   const value =
-    typeof now.value === 'string'
-      ? valueOfText(now.value, now.type)
-      : isThere && h('p', { class: 'muted' }, 'Binary data.');
-  const answer = section(
+    typeof current.value === 'string'
+      ? renderTextValue(current.value, current.type)
+      : exists && h('p', { class: 'muted' }, 'Binary data.');
+  const resultSection = section(
     'Read result',
-    h('div', { class: 'lead' }, state(isThere ? 'good' : 'idle', words)),
+    h('div', { class: 'lead' }, statusBadge(exists ? 'good' : 'idle', message)),
     value,
-    h('p', { class: 'story' }, plain(explanation.story)),
-    facts([['Version', explanation.version ? String(explanation.version) : null]]),
+    h('p', { class: 'story' }, renderText(explanation.story)),
+    definitionList([['Version', explanation.version ? String(explanation.version) : null]]),
   );
-  replace(place, buttons, problems, answer, nodes(explanation));
+  replace(container, buttons, problems, resultSection, renderRaftGroup(explanation));
 }

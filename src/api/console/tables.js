@@ -1,19 +1,19 @@
 /**
  * The table list and each table's Settings tab.
  */
-import { ask, pathOf } from './api.js';
+import { fetchJson, apiPath } from './api.js';
 import { field, h, replace, table } from './dom.js';
-import { bytes, digest, plain } from './text.js';
-import { address, attempt, heading, section, tableAddress } from './ui.js';
+import { formatBytes, digest, renderText } from './text.js';
+import { routeUrl, runOrShowError, heading, section, tableUrl } from './ui.js';
 
 /** @typedef {import('./types.js').Table} Table */
 /** @typedef {import('./ui.js').View} View */
 
 /** The list shows a filter field if there are more tables than this. */
-const MANY_TABLES = 12;
+const FILTER_THRESHOLD = 12;
 
 /** @param {Table} definition */
-function row(definition) {
+function tableRow(definition) {
   const {
     name,
     n,
@@ -35,7 +35,7 @@ function row(definition) {
   // A key without the right to observe sees the names only.
   const copies = n === undefined ? '–' : `${n} · ${r} · ${w}`;
   return [
-    h('a', { href: tableAddress(name) }, plain(name)),
+    h('a', { href: tableUrl(name) }, renderText(name)),
     n === undefined ? '–' : reconciler && reconciler !== 'none' ? reconciler : 'nobody',
     copies,
     also.join(', ') || '–',
@@ -44,13 +44,13 @@ function row(definition) {
 
 /** @param {View} view */
 export function showTables({ main, signal }) {
-  const place = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
-  replace(main, heading('Tables'), place);
-  void attempt(place, 'Failed to load tables', async () => {
+  const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
+  replace(main, heading('Tables'), container);
+  void runOrShowError(container, 'Failed to load tables', async () => {
     /** @type {{ tables: Table[] }} */
-    const { tables } = await ask('v1/tables', { signal });
+    const { tables } = await fetchJson('v1/tables', { signal });
     if (tables.length === 0) {
-      replace(place, h('p', {}, 'No tables yet. Create one with “kinfold table set NAME”.'));
+      replace(container, h('p', {}, 'No tables yet. Create one with “kinfold table set NAME”.'));
       return;
     }
     const list = h('div');
@@ -60,14 +60,14 @@ export function showTables({ main, signal }) {
       { title: 'Copies · r · w' },
       { title: 'Also', wide: true },
     ];
-    /** @param {string} wanted */
-    const show = (wanted) => {
-      const fitting = tables.filter(({ name }) => name.toLowerCase().includes(wanted));
-      replace(list, table('Tables', columns, fitting.map(row)));
+    /** @param {string} searchText */
+    const show = (searchText) => {
+      const matching = tables.filter(({ name }) => name.toLowerCase().includes(searchText));
+      replace(list, table('Tables', columns, matching.map(tableRow)));
     };
     const filter = h('input', { id: 'filter', type: 'search', autocomplete: 'off' });
     filter.addEventListener('input', () => show(filter.value.toLowerCase()));
-    replace(place, tables.length > MANY_TABLES && field('Filter tables', filter), list);
+    replace(container, tables.length > FILTER_THRESHOLD && field('Filter tables', filter), list);
     show('');
   });
 }
@@ -75,25 +75,25 @@ export function showTables({ main, signal }) {
 /**
  * Renders the breadcrumbs, heading and tabs that all of a table's pages share.
  * @param {string} name the table name, not percent-encoded
- * @param {string} part
- * @param {...import('./dom.js').Child} beside
+ * @param {string} activeTab
+ * @param {...import('./dom.js').Child} extras
  */
-export function tableHeading(name, part, ...beside) {
+export function tableHeading(name, activeTab, ...extras) {
   const path = ['tables', encodeURIComponent(name)];
   const tabs = /** @type {[string, string][]} */ ([
-    ['Items', address(path)],
-    ['Indexes', address([...path, 'indexes'])],
-    ['Changes', address([...path, 'changes'])],
-    ['Settings', address([...path, 'settings'])],
+    ['Items', routeUrl(path)],
+    ['Indexes', routeUrl([...path, 'indexes'])],
+    ['Changes', routeUrl([...path, 'changes'])],
+    ['Settings', routeUrl([...path, 'settings'])],
   ]);
   const links = tabs.map(([title, href]) =>
-    h('a', { href, 'aria-current': title === part ? 'page' : null }, title),
+    h('a', { href, 'aria-current': title === activeTab ? 'page' : null }, title),
   );
   return h(
     'div',
     {},
-    h('p', { class: 'crumbs' }, h('a', { href: address(['tables']) }, 'Tables'), ' /'),
-    heading(plain(name), ...beside),
+    h('p', { class: 'crumbs' }, h('a', { href: routeUrl(['tables']) }, 'Tables'), ' /'),
+    heading(renderText(name), ...extras),
     h('nav', { 'aria-label': `Table ${name}`, class: 'tabs' }, ...links),
   );
 }
@@ -103,8 +103,8 @@ export function tableHeading(name, part, ...beside) {
  * @param {AbortSignal} signal
  * @returns {Promise<{ [setting: string]: { description?: string, default?: unknown } }>}
  */
-async function meanings(signal) {
-  const document = await ask('openapi.json', { signal });
+async function fetchSettingSchemas(signal) {
+  const document = await fetchJson('openapi.json', { signal });
   const schema = document.components?.schemas?.TableWithWarnings ?? {};
   return schema.properties ?? {};
 }
@@ -113,34 +113,36 @@ async function meanings(signal) {
  * @param {string} setting
  * @param {unknown} value
  */
-function shown(setting, value) {
+function renderSetting(setting, value) {
   if (value === null || value === undefined) return h('span', { class: 'muted' }, 'not set');
   if (typeof value === 'boolean') return value ? 'yes' : 'no';
-  if (setting === 'max_value_bytes' && typeof value === 'number') return bytes(value);
+  if (setting === 'max_value_bytes' && typeof value === 'number') return formatBytes(value);
   if (setting === 'indexes' || setting === 'schema') return h('code', {}, JSON.stringify(value));
   if (typeof value === 'object') {
     const limits = Object.entries(value).map(([name, limit]) => `${name} ${limit}`);
     return limits.join(', ');
   }
-  return plain(String(value));
+  return renderText(String(value));
 }
 
 /** @param {View} view */
 export function showSettings({ main, path, signal }) {
   const name = decodeURIComponent(path[1] ?? '');
-  const place = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
-  replace(main, tableHeading(name, 'Settings'), place);
-  void attempt(place, 'Failed to load settings', async () => {
-    const [definition, known] = await Promise.all([
-      /** @type {Promise<Table>} */ (ask(pathOf(name), { signal })),
-      meanings(signal),
+  const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
+  replace(main, tableHeading(name, 'Settings'), container);
+  void runOrShowError(container, 'Failed to load settings', async () => {
+    const [definition, schemas] = await Promise.all([
+      /** @type {Promise<Table>} */ (fetchJson(apiPath(name), { signal })),
+      fetchSettingSchemas(signal),
     ]);
     const { folds_with: module } = definition;
-    const settings = Object.keys(known).filter((one) => !['name', 'warnings'].includes(one));
+    const settings = Object.keys(schemas).filter(
+      (setting) => !['name', 'warnings'].includes(setting),
+    );
     const rows = settings.map((setting) => [
       h('code', {}, setting),
-      shown(setting, definition[setting]),
-      known[setting]?.description ?? '',
+      renderSetting(setting, definition[setting]),
+      schemas[setting]?.description ?? '',
     ]);
     const columns = [
       { title: 'Setting' },
@@ -148,7 +150,7 @@ export function showSettings({ main, path, signal }) {
       { title: 'Description', wide: true },
     ];
     replace(
-      place,
+      container,
       module &&
         h(
           'p',
@@ -156,7 +158,7 @@ export function showSettings({ main, path, signal }) {
           'Reconciler: ',
           h(
             'a',
-            { href: address(['playground', encodeURIComponent(module.reconciler)]) },
+            { href: routeUrl(['playground', encodeURIComponent(module.reconciler)]) },
             module.reconciler,
           ),
           ', version ',

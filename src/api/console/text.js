@@ -12,9 +12,9 @@ export const MAX_SHOWN_CHARS = 20_000;
  * Matches invisible characters and bidirectional controls. A zero-width joiner after an emoji is
  * part of an emoji sequence and does not match.
  */
-const UNSEEN =
+const INVISIBLE_CHARS =
   /[\u0000-\u001f\u007f-\u00a0\u00ad\u061c\u180e\u200b\u200c\u200e\u200f\u2028-\u202f\u2060-\u206f\ufeff\ufff9-\ufffb]|(?<!\p{Extended_Pictographic}\ufe0f?)\u200d|[\ue000-\uf8ff]|^ | $/gu;
-const LAYOUT = new Set(['\n', '\t', ' ']);
+const WHITESPACE = new Set(['\n', '\t', ' ']);
 
 /** @param {string} character */
 function escape(character) {
@@ -27,27 +27,27 @@ function escape(character) {
  * @param {string} text
  * @param {{ lines?: boolean }} [options] `lines` leaves newlines, tabs and spaces unescaped
  */
-export function plain(text, { lines = false } = {}) {
-  const shown = h('bdi', {});
+export function renderText(text, { lines = false } = {}) {
+  const element = h('bdi', {});
   let from = 0;
-  for (const found of text.matchAll(UNSEEN)) {
-    const character = found[0];
-    if (lines && LAYOUT.has(character)) continue;
-    shown.append(
-      text.slice(from, found.index),
+  for (const match of text.matchAll(INVISIBLE_CHARS)) {
+    const character = match[0];
+    if (lines && WHITESPACE.has(character)) continue;
+    element.append(
+      text.slice(from, match.index),
       h('span', { class: 'escaped', title: 'invisible character' }, escape(character)),
     );
-    from = found.index + character.length;
+    from = match.index + character.length;
   }
-  shown.append(text.slice(from));
-  return shown;
+  element.append(text.slice(from));
+  return element;
 }
 
 /**
  * Decodes base64.
  * @param {string} text
  */
-export function bytesOf(text) {
+export function decodeBase64(text) {
   return Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
 }
 
@@ -55,7 +55,7 @@ export function bytesOf(text) {
  * Decodes UTF-8. Returns null if the bytes are invalid.
  * @param {Uint8Array} bytes
  */
-export function utf8(bytes) {
+export function decodeUtf8(bytes) {
   try {
     return new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(bytes);
   } catch {
@@ -73,8 +73,8 @@ export function hex(bytes) {
  * can contain arbitrary bytes.
  * @param {string | Uint8Array} key
  */
-export function segment(key) {
-  const text = typeof key === 'string' ? key : utf8(key);
+export function encodeKey(key) {
+  const text = typeof key === 'string' ? key : decodeUtf8(key);
   if (text !== null) return encodeURIComponent(text).replace(/^\.{1,2}$/, dotsAsHex);
   return Array.from(
     /** @type {Uint8Array} */ (key),
@@ -86,7 +86,7 @@ export function segment(key) {
 const dotsAsHex = (dots) => '%2E'.repeat(dots.length);
 
 /** @param {string} segment */
-function bytesOfSegment(segment) {
+function decodeKey(segment) {
   const bytes = [];
   for (const part of segment.match(/%[0-9a-f]{2}|[^%]+|%/giu) ?? []) {
     if (part.length === 3 && part.startsWith('%')) bytes.push(parseInt(part.slice(1), 16));
@@ -100,9 +100,9 @@ function bytesOfSegment(segment) {
  * @param {string} name `partition_key` or `sort_key`
  * @param {string} segment
  */
-export function keyInJson(name, segment) {
-  const bytes = bytesOfSegment(segment);
-  const text = utf8(bytes);
+export function keyField(name, segment) {
+  const bytes = decodeKey(segment);
+  const text = decodeUtf8(bytes);
   if (text !== null) return { [name]: text };
   return { [`${name}_base64`]: btoa(String.fromCharCode(...bytes)) };
 }
@@ -112,13 +112,13 @@ export function keyInJson(name, segment) {
  * @param {Item} item
  * @returns {string[]} percent-encoded path segments
  */
-export function keysOf(item) {
+export function itemKeys(item) {
   const keys = [];
   const { partition_key: partition, partition_key_base64: partitionBytes } = item;
   const { sort_key: sort, sort_key_base64: sortBytes } = item;
-  keys.push(segment(partition ?? bytesOf(partitionBytes ?? '')));
+  keys.push(encodeKey(partition ?? decodeBase64(partitionBytes ?? '')));
   if (sort !== undefined || sortBytes !== undefined) {
-    keys.push(segment(sort ?? bytesOf(sortBytes ?? '')));
+    keys.push(encodeKey(sort ?? decodeBase64(sortBytes ?? '')));
   }
   return keys;
 }
@@ -127,11 +127,11 @@ export function keysOf(item) {
  * Renders a percent-encoded key as text, or as hex if it is not UTF-8.
  * @param {string} segment
  */
-export function key(segment) {
-  const bytes = bytesOfSegment(segment);
-  const text = utf8(bytes);
+export function renderKey(segment) {
+  const bytes = decodeKey(segment);
+  const text = decodeUtf8(bytes);
   if (text === '') return h('span', { class: 'escaped' }, 'empty');
-  if (text !== null) return plain(text);
+  if (text !== null) return renderText(text);
   return h('span', { class: 'escaped', title: 'binary key' }, hex(bytes));
 }
 
@@ -140,23 +140,23 @@ export function key(segment) {
  * @param {string} segment
  */
 export function keyText(segment) {
-  return key(segment).textContent ?? '';
+  return renderKey(segment).textContent ?? '';
 }
 
 /** @param {number} count */
-export const number = (count) => count.toLocaleString('en-US');
+export const formatNumber = (count) => count.toLocaleString('en-US');
 
 /**
  * @param {number} count
- * @param {string} one
- * @param {string} [many]
+ * @param {string} singular
+ * @param {string} [plural]
  */
-export function counted(count, one, many = `${one}s`) {
-  return `${number(count)} ${count === 1 ? one : many}`;
+export function pluralize(count, singular, plural = `${singular}s`) {
+  return `${formatNumber(count)} ${count === 1 ? singular : plural}`;
 }
 
 /** @param {number} count */
-export function bytes(count) {
+export function formatBytes(count) {
   const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
   let unit = 0;
   let size = count;
@@ -169,7 +169,7 @@ export function bytes(count) {
 }
 
 /** @param {number} micros */
-export function duration(micros) {
+export function formatDuration(micros) {
   const size = Math.abs(micros);
   const sign = micros < 0 ? '−' : '';
   if (size < 1000) return `${sign}${size.toFixed(0)} µs`;
@@ -178,7 +178,7 @@ export function duration(micros) {
 }
 
 /** @param {number} ms */
-function distance(ms) {
+function formatInterval(ms) {
   const seconds = Math.round(Math.abs(ms) / 1000);
   if (seconds < 60) return `${seconds} s`;
   if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
@@ -188,24 +188,24 @@ function distance(ms) {
 
 /**
  * Renders a timestamp in the local time zone, with the original in a tooltip.
- * @param {string | null | undefined} said RFC 3339
+ * @param {string | null | undefined} timestamp RFC 3339
  * @param {{ precise?: boolean, distance?: boolean }} [options]
  */
-export function time(said, { precise = false, distance: far = true } = {}) {
-  const date = said ? new Date(said) : null;
-  if (!said || !date || Number.isNaN(date.getTime())) return h('span', {}, '–');
+export function renderTime(timestamp, { precise = false, distance: showRelative = true } = {}) {
+  const date = timestamp ? new Date(timestamp) : null;
+  if (!timestamp || !date || Number.isNaN(date.getTime())) return h('span', {}, '–');
   /** @param {number} part */
-  const two = (part) => String(part).padStart(2, '0');
-  const day = `${date.getFullYear()}-${two(date.getMonth() + 1)}-${two(date.getDate())}`;
-  const clock = [date.getHours(), date.getMinutes(), date.getSeconds()].map(two).join(':');
+  const pad = (part) => String(part).padStart(2, '0');
+  const day = `${date.getFullYear()}-${pad(date.getMonth() + 1)}-${pad(date.getDate())}`;
+  const clock = [date.getHours(), date.getMinutes(), date.getSeconds()].map(pad).join(':');
   const fraction = precise ? `.${String(date.getMilliseconds()).padStart(3, '0')}` : '';
   const ms = date.getTime() - Date.now();
-  const words = ms > 0 ? `in ${distance(ms)}` : `${distance(ms)} ago`;
+  const relative = ms > 0 ? `in ${formatInterval(ms)}` : `${formatInterval(ms)} ago`;
   return h(
     'time',
-    { datetime: said, title: said },
+    { datetime: timestamp, title: timestamp },
     `${day} ${clock}${fraction}`,
-    far && h('span', { class: 'muted' }, ` ${words}`),
+    showRelative && h('span', { class: 'muted' }, ` ${relative}`),
   );
 }
 

@@ -2,7 +2,7 @@
  * Building blocks shared by all views: URLs, error messages, dialogs and polling.
  */
 import { access, isCancelled, nodes, Problem } from './api.js';
-import { announce, field, h, replace, state } from './dom.js';
+import { announce, field, h, replace, statusBadge } from './dom.js';
 
 /** @typedef {import('./dom.js').Child} Child */
 
@@ -14,37 +14,37 @@ import { announce, field, h, replace, state } from './dom.js';
  */
 
 /** Invalid user input. */
-export class Mistake extends Error {}
+export class InputError extends Error {}
 
 /**
  * Builds the URL fragment for a console route.
  * @param {string[]} path percent-encoded path segments
  * @param {{ [name: string]: string | null | undefined }} [query]
  */
-export function address(path, query = {}) {
-  const said = new URLSearchParams();
-  for (const [name, value] of Object.entries(query)) if (value) said.set(name, value);
-  const text = said.toString();
+export function routeUrl(path, query = {}) {
+  const params = new URLSearchParams();
+  for (const [name, value] of Object.entries(query)) if (value) params.set(name, value);
+  const text = params.toString();
   return `#/${path.join('/')}${text ? `?${text}` : ''}`;
 }
 
 /** @param {string} name */
-export const tableAddress = (name) => address(['tables', encodeURIComponent(name)]);
+export const tableUrl = (name) => routeUrl(['tables', encodeURIComponent(name)]);
 
 /**
  * @param {string} table
  * @param {string[]} keys
  */
-export const itemAddress = (table, keys) =>
-  address(['tables', encodeURIComponent(table), 'items', ...keys]);
+export const itemUrl = (table, keys) =>
+  routeUrl(['tables', encodeURIComponent(table), 'items', ...keys]);
 
 /**
  * Creates a view's main heading, which receives the focus after navigation.
  * @param {Child} text
- * @param {...Child} beside
+ * @param {...Child} extras
  */
-export function heading(text, ...beside) {
-  return h('div', { class: 'heading' }, h('h1', { tabindex: '-1' }, text), ...beside);
+export function heading(text, ...extras) {
+  return h('div', { class: 'heading' }, h('h1', { tabindex: '-1' }, text), ...extras);
 }
 
 /**
@@ -60,54 +60,64 @@ export function section(title, ...children) {
 /**
  * Renders an error with its cause and a suggested remedy.
  * @param {unknown} error
- * @param {string} what names the failed action, such as `Failed to load tables`
- * @param {() => void} [again]
+ * @param {string} errorTitle names the failed action, such as `Failed to load tables`
+ * @param {() => void} [retry]
  */
-export function failure(error, what, again) {
+export function renderError(error, errorTitle, retry) {
   const problem = error instanceof Problem ? error : null;
-  if (problem?.wantsKey && !access.key) {
+  if (problem?.needsKey && !access.key) {
     // The user has not entered a key yet, so show a prompt instead of an error.
     return h(
       'div',
       { class: 'problem info', role: 'alert' },
       h('p', { class: 'title' }, 'Authentication required'),
-      h('p', {}, 'An administrator can create an access key with ', h('code', {}, 'kinfold access create'), '.'),
-      h('button', { class: 'primary', onclick: askForKey }, 'Enter access key…'),
+      h(
+        'p',
+        {},
+        'An administrator can create an access key with ',
+        h('code', {}, 'kinfold access create'),
+        '.',
+      ),
+      h('button', { class: 'primary', onclick: openKeyDialog }, 'Enter access key…'),
     );
   }
-  const isOurs = !problem && !(error instanceof Mistake);
-  if (isOurs) console.error(error);
+  const isUnexpected = !problem && !(error instanceof InputError);
+  if (isUnexpected) console.error(error);
   const others = problem?.status === 0 ? nodes.others() : [];
   const box = h(
     'div',
     { class: 'problem', role: 'alert' },
-    h('p', { class: 'title' }, state('bad', what)),
-    h('p', { class: 'detail' }, isOurs ? String(error) : /** @type {Error} */ (error).message),
+    h('p', { class: 'title' }, statusBadge('bad', errorTitle)),
+    h(
+      'p',
+      { class: 'detail' },
+      isUnexpected ? String(error) : /** @type {Error} */ (error).message,
+    ),
     problem?.advice && h('p', {}, problem.advice),
   );
   if (others.length > 0) {
     const links = others.map(({ node, url }) => h('li', {}, h('a', { href: url }, `Node ${node}`)));
     box.append(h('ul', { class: 'inline', 'aria-label': 'Other nodes' }, ...links));
   }
-  if (problem?.wantsKey) box.append(h('button', { onclick: askForKey }, 'Enter access key…'));
-  else if (again) box.append(h('button', { onclick: again }, 'Retry'));
+  if (problem?.needsKey) box.append(h('button', { onclick: openKeyDialog }, 'Enter access key…'));
+  else if (retry) box.append(h('button', { onclick: retry }, 'Retry'));
   return box;
 }
 
 /**
  * Runs a task. If it fails, shows the error and a retry button in `container`.
- * @param {Element} place
- * @param {string} what
- * @param {() => Promise<unknown>} work
+ * @param {Element} container
+ * @param {string} errorTitle
+ * @param {() => Promise<unknown>} task
  */
-export async function attempt(place, what, work) {
+export async function runOrShowError(container, errorTitle, task) {
   try {
-    await work();
+    await task();
   } catch (error) {
     if (!isCancelled(error)) {
       replace(
-        place,
-        failure(error, what, () => void attempt(place, what, work)),
+        container,
+        renderError(error, errorTitle, () => void runOrShowError(container, errorTitle, task)),
       );
     }
   }
@@ -136,17 +146,17 @@ export function wait(ms, signal) {
  * @param {AbortSignal} signal
  * @returns {Promise<void>}
  */
-export function untilSeen(signal) {
+export function waitUntilVisible(signal) {
   return new Promise((resolve) => {
-    const look = () => {
+    const check = () => {
       if (document.hidden && !signal.aborted) return;
-      document.removeEventListener('visibilitychange', look);
-      signal.removeEventListener('abort', look);
+      document.removeEventListener('visibilitychange', check);
+      signal.removeEventListener('abort', check);
       resolve();
     };
-    document.addEventListener('visibilitychange', look);
-    signal.addEventListener('abort', look);
-    look();
+    document.addEventListener('visibilitychange', check);
+    signal.addEventListener('abort', check);
+    check();
   });
 }
 
@@ -154,7 +164,7 @@ export function untilSeen(signal) {
  * Returns whether an error is not worth retrying: any 4xx status except 429.
  * @param {unknown} error
  */
-export function isFinal(error) {
+export function isPermanentError(error) {
   return (
     error instanceof Problem && error.status >= 400 && error.status < 500 && error.status !== 429
   );
@@ -163,38 +173,38 @@ export function isFinal(error) {
 /**
  * Runs a task periodically until the signal is aborted, pausing while the tab is hidden.
  * @param {AbortSignal} signal
- * @param {number} everyMs
- * @param {() => Promise<boolean>} work handles its own errors, and returns false to stop polling
+ * @param {number} intervalMs
+ * @param {() => Promise<boolean>} task handles its own errors, and returns false to stop polling
  */
-export async function repeat(signal, everyMs, work) {
+export async function poll(signal, intervalMs, task) {
   while (!signal.aborted) {
-    if (!(await work())) return;
-    await wait(everyMs, signal);
-    await untilSeen(signal);
+    if (!(await task())) return;
+    await wait(intervalMs, signal);
+    await waitUntilVisible(signal);
   }
 }
 
 /**
  * Opens a modal dialog. The browser traps the focus, closes it on Escape and restores the focus.
  * @param {string} title
- * @param {(close: () => void) => Child[]} fill
+ * @param {(close: () => void) => Child[]} renderContent
  * @param {() => void} [onclose]
  */
-export function dialog(title, fill, onclose) {
+export function dialog(title, renderContent, onclose) {
   const element = h('dialog', { 'aria-labelledby': 'dialog-title' });
   const close = () => element.close();
   const leave = () => close();
   element.append(
     h('h2', { id: 'dialog-title' }, title),
-    ...fill(close).filter((child) => child instanceof Node),
+    ...renderContent(close).filter((child) => child instanceof Node),
   );
   element.addEventListener('close', () => {
     window.removeEventListener('hashchange', leave);
     element.remove();
     onclose?.();
     // The element that opened the dialog may have been removed.
-    const isLost = !document.activeElement || document.activeElement === document.body;
-    if (isLost) document.querySelector('h1')?.focus({ preventScroll: true });
+    const isFocusLost = !document.activeElement || document.activeElement === document.body;
+    if (isFocusLost) document.querySelector('h1')?.focus({ preventScroll: true });
   });
   window.addEventListener('hashchange', leave);
   document.body.append(element);
@@ -206,12 +216,20 @@ export function dialog(title, fill, onclose) {
  * Opens a dialog that runs an action on submit and shows any error. If the node responds with
  * `needs_confirm`, the dialog asks for a second confirmation.
  * @param {{
- *   title: string, words: Child[], verb: string, what: string | (() => string), isDanger?: boolean,
- *   act: (signal: AbortSignal, isConfirmed: boolean) => Promise<unknown>,
+ *   title: string, content: Child[], submitLabel: string, errorTitle: string | (() => string), isDanger?: boolean,
+ *   action: (signal: AbortSignal, isConfirmed: boolean) => Promise<unknown>,
  *   explain?: (problem: Problem) => Child[],
  * }} options `explain` renders the impact that a `needs_confirm` error reports
  */
-export function confirm({ title, words, verb, what, isDanger = false, act, explain }) {
+export function confirmAction({
+  title,
+  content,
+  submitLabel,
+  errorTitle,
+  isDanger = false,
+  action,
+  explain,
+}) {
   const controller = new AbortController();
   let isWorking = false;
   let isConfirmed = false;
@@ -219,43 +237,52 @@ export function confirm({ title, words, verb, what, isDanger = false, act, expla
     title,
     (close) => {
       const outcome = h('div', { 'aria-live': 'polite' });
-      const go = h('button', { type: 'submit', class: isDanger ? 'danger' : 'primary' }, verb);
-      const askAgain = (/** @type {boolean} */ isHarm) => {
-        isConfirmed = isHarm;
-        go.textContent = isHarm ? `${verb} anyway` : verb;
-        go.className = isHarm || isDanger ? 'danger' : 'primary';
+      const submitButton = h(
+        'button',
+        { type: 'submit', class: isDanger ? 'danger' : 'primary' },
+        submitLabel,
+      );
+      const setConfirmation = (/** @type {boolean} */ needsConfirmation) => {
+        isConfirmed = needsConfirmation;
+        submitButton.textContent = needsConfirmation ? `${submitLabel} anyway` : submitLabel;
+        submitButton.className = needsConfirmation || isDanger ? 'danger' : 'primary';
       };
       const submit = async (/** @type {Event} */ event) => {
         event.preventDefault();
         if (isWorking) return;
         isWorking = true;
-        go.setAttribute('aria-disabled', 'true');
+        submitButton.setAttribute('aria-disabled', 'true');
         replace(outcome, h('p', { class: 'muted' }, 'Working…'));
         try {
-          await act(controller.signal, isConfirmed);
+          await action(controller.signal, isConfirmed);
           isWorking = false;
           close();
         } catch (error) {
-          const isHarm = explain && error instanceof Problem && error.code === 'needs_confirm';
-          if (isHarm) askAgain(true);
+          const needsConfirmation =
+            explain && error instanceof Problem && error.code === 'needs_confirm';
+          if (needsConfirmation) setConfirmation(true);
           if (!isCancelled(error)) {
-            const said = typeof what === 'string' ? what : what();
-            replace(outcome, failure(error, said), ...(isHarm ? explain(error) : []));
+            const message = typeof errorTitle === 'string' ? errorTitle : errorTitle();
+            replace(
+              outcome,
+              renderError(error, message),
+              ...(needsConfirmation ? explain(error) : []),
+            );
           }
         } finally {
           isWorking = false;
-          go.removeAttribute('aria-disabled');
+          submitButton.removeAttribute('aria-disabled');
         }
       };
       const buttons = h(
         'div',
         { class: 'buttons' },
-        go,
+        submitButton,
         h('button', { type: 'button', onclick: close }, 'Cancel'),
       );
       // Changed input may have a different impact, so it must be confirmed again.
-      const reset = () => askAgain(false);
-      return [h('form', { onsubmit: submit, oninput: reset }, ...words, outcome, buttons)];
+      const reset = () => setConfirmation(false);
+      return [h('form', { onsubmit: submit, oninput: reset }, ...content, outcome, buttons)];
     },
     () => {
       controller.abort();
@@ -268,7 +295,7 @@ export function confirm({ title, words, verb, what, isDanger = false, act, expla
 }
 
 /** Opens the dialog for setting or clearing the access key. */
-export function askForKey() {
+export function openKeyDialog() {
   dialog('Access key', (close) => {
     const input = h('input', {
       id: 'access-key',
@@ -277,7 +304,7 @@ export function askForKey() {
       spellcheck: 'false',
       placeholder: 'kf_…',
     });
-    const use = (/** @type {string} */ key) => {
+    const setKey = (/** @type {string} */ key) => {
       access.key = key;
       close();
       announce(key ? 'Access key saved.' : 'Access key cleared.');
@@ -286,7 +313,7 @@ export function askForKey() {
     };
     const submit = (/** @type {Event} */ event) => {
       event.preventDefault();
-      if (input.value.trim()) use(input.value.trim());
+      if (input.value.trim()) setKey(input.value.trim());
     };
     const hint = 'The key is sent only to this node and is cleared when you close the tab.';
     return [
@@ -298,7 +325,7 @@ export function askForKey() {
           'div',
           { class: 'buttons' },
           h('button', { type: 'submit', class: 'primary' }, 'Use key'),
-          access.key && h('button', { type: 'button', onclick: () => use('') }, 'Clear key'),
+          access.key && h('button', { type: 'button', onclick: () => setKey('') }, 'Clear key'),
           h('button', { type: 'button', onclick: close }, 'Cancel'),
         ),
       ),

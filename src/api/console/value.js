@@ -3,7 +3,7 @@
  */
 import { h, replace } from './dom.js';
 import { compact, indent, isJson } from './json.js';
-import { bytes, bytesOf, hex, MAX_SHOWN_CHARS, plain, utf8 } from './text.js';
+import { formatBytes, decodeBase64, hex, MAX_SHOWN_CHARS, renderText, decodeUtf8 } from './text.js';
 
 /** @typedef {import('./types.js').Item} Item */
 /** @typedef {import('./types.js').Version} Version */
@@ -17,24 +17,24 @@ const MAX_SHOWN_BYTES = 1024;
  * Renders preformatted text. Long text is truncated, with a button to expand it.
  * @param {string} text
  */
-function block(text) {
+function textBlock(text) {
   const box = h('pre', { tabindex: '0', class: 'value' });
   if (text.length <= MAX_SHOWN_CHARS) {
     box.append(
-      text === '' ? h('span', { class: 'muted' }, 'empty') : plain(text, { lines: true }),
+      text === '' ? h('span', { class: 'muted' }, 'empty') : renderText(text, { lines: true }),
     );
     return box;
   }
-  const place = h('div', {}, box);
-  box.append(plain(text.slice(0, MAX_SHOWN_CHARS), { lines: true }), '…');
-  const more = h('button', {}, `Show all (${bytes(new Blob([text]).size)})`);
-  more.addEventListener('click', () => {
-    replace(box, plain(text, { lines: true }));
-    more.remove();
+  const container = h('div', {}, box);
+  box.append(renderText(text.slice(0, MAX_SHOWN_CHARS), { lines: true }), '…');
+  const expandButton = h('button', {}, `Show all (${formatBytes(new Blob([text]).size)})`);
+  expandButton.addEventListener('click', () => {
+    replace(box, renderText(text, { lines: true }));
+    expandButton.remove();
     box.focus();
   });
-  place.append(more);
-  return place;
+  container.append(expandButton);
+  return container;
 }
 
 /**
@@ -42,30 +42,34 @@ function block(text) {
  * @param {Uint8Array} value
  * @param {string | null | undefined} type
  */
-export function valueOfBytes(value, type) {
-  const text = utf8(value);
+export function renderBytesValue(value, type) {
+  const text = decodeUtf8(value);
   if (text === null) {
-    const cut = value.length > MAX_SHOWN_BYTES ? ' …' : '';
+    const ellipsis = value.length > MAX_SHOWN_BYTES ? ' …' : '';
     return h(
       'div',
       {},
-      h('p', { class: 'muted' }, `Binary data (${bytes(value.length)}):`),
-      h('pre', { tabindex: '0', class: 'value' }, hex(value.subarray(0, MAX_SHOWN_BYTES)) + cut),
+      h('p', { class: 'muted' }, `Binary data (${formatBytes(value.length)}):`),
+      h(
+        'pre',
+        { tabindex: '0', class: 'value' },
+        hex(value.subarray(0, MAX_SHOWN_BYTES)) + ellipsis,
+      ),
     );
   }
-  return valueOfText(text, type);
+  return renderTextValue(text, type);
 }
 
 /**
  * @param {string} text
  * @param {string | null | undefined} type
  */
-export function valueOfText(text, type) {
-  return block(isJson(type) ? indented(text) : text);
+export function renderTextValue(text, type) {
+  return textBlock(isJson(type) ? indentIfValid(text) : text);
 }
 
 /** @param {string} text */
-function indented(text) {
+function indentIfValid(text) {
   try {
     JSON.parse(text);
     return indent(text);
@@ -78,10 +82,10 @@ function indented(text) {
  * Renders a value that an API response embeds as JSON or base64.
  * @param {{ value?: unknown, value_base64?: boolean, content_type?: string | null }} result
  */
-export function valueInJson({ value, value_base64: isBase64, content_type: type }) {
-  if (isBase64 && typeof value === 'string') return valueOfBytes(bytesOf(value), type);
-  if (typeof value === 'string' && !isJson(type)) return block(value);
-  return block(indent(compact(value)));
+export function renderEmbeddedValue({ value, value_base64: isBase64, content_type: type }) {
+  if (isBase64 && typeof value === 'string') return renderBytesValue(decodeBase64(value), type);
+  if (typeof value === 'string' && !isJson(type)) return textBlock(value);
+  return textBlock(indent(compact(value)));
 }
 
 /**
@@ -92,10 +96,10 @@ export function preview(item) {
   const { value, value_base64: encoded, content_type: type } = item;
   if (encoded !== undefined) {
     const length = Math.floor((encoded.replace(/=+$/, '').length * 3) / 4);
-    return h('span', { class: 'muted' }, `${bytes(length)} of ${type ?? 'bytes'}`);
+    return h('span', { class: 'muted' }, `${formatBytes(length)} of ${type ?? 'bytes'}`);
   }
   if (value === undefined) return h('span', { class: 'muted' }, '–');
   const text = typeof value === 'string' && !isJson(type) ? value : compact(value, PREVIEW_CHARS);
-  const cut = text.length > PREVIEW_CHARS ? '…' : '';
-  return h('code', { class: 'preview' }, plain(text.slice(0, PREVIEW_CHARS)), cut);
+  const ellipsis = text.length > PREVIEW_CHARS ? '…' : '';
+  return h('code', { class: 'preview' }, renderText(text.slice(0, PREVIEW_CHARS)), ellipsis);
 }

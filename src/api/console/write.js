@@ -2,11 +2,11 @@
  * Dialogs that modify items. Puts, operations and transactions carry an idempotency key, so a retry
  * after a lost response is not applied twice.
  */
-import { ask, isOutOfReach, pathOf, Problem, send, tell } from './api.js';
+import { fetchJson, hasDotSegment, apiPath, Problem, send, sendJson } from './api.js';
 import { announce, field, h } from './dom.js';
 import { isJson, parse } from './json.js';
-import { counted, key, keyInJson, segment } from './text.js';
-import { confirm, itemAddress, Mistake } from './ui.js';
+import { pluralize, renderKey, keyField, encodeKey } from './text.js';
+import { confirmAction, itemUrl, InputError } from './ui.js';
 
 /** @typedef {import('./types.js').Table} Table */
 
@@ -21,20 +21,20 @@ const EXAMPLES = /** @type {{ [name: string]: string }} */ ({
 });
 
 /** Generates a random 128-bit idempotency key. */
-function newName() {
+function newIdempotencyKey() {
   const bytes = crypto.getRandomValues(new Uint8Array(16));
   return Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join('');
 }
 
 /** Issues idempotency keys, reusing the last key while the request is unchanged. */
-class Names {
+class IdempotencyKeys {
   #lastRequest = '';
-  #key = newName();
+  #key = newIdempotencyKey();
 
-  /** @param {string} write */
-  for(write) {
-    if (write !== this.#lastRequest) this.#key = newName();
-    this.#lastRequest = write;
+  /** @param {string} request */
+  for(request) {
+    if (request !== this.#lastRequest) this.#key = newIdempotencyKey();
+    this.#lastRequest = request;
     return this.#key;
   }
 }
@@ -49,18 +49,18 @@ function checkJson(text) {
   try {
     parse(text);
   } catch (error) {
-    throw new Mistake(`Invalid JSON: ${error instanceof Error ? error.message : error}`);
+    throw new InputError(`Invalid JSON: ${error instanceof Error ? error.message : error}`);
   }
 }
 
 /**
  * The precondition for a write to a strict table: the item's ETag, or null if the item must not
  * exist. Undefined for eventual tables.
- * @typedef {string | null | undefined} Tag
+ * @typedef {string | null | undefined} ExpectedETag
  */
 
 /**
- * @param {Tag} tag
+ * @param {ExpectedETag} tag
  * @returns {{ headers: { [name: string]: string }, fields: { [name: string]: string } }}
  */
 function condition(tag) {
@@ -73,7 +73,7 @@ function condition(tag) {
 /**
  * @typedef {{
  *   table: string, keys: string[], value: string, type: string, expires: string,
- *   context: string | null, tag?: Tag, idempotencyKey: string,
+ *   context: string | null, tag?: ExpectedETag, idempotencyKey: string,
  * }} Put
  */
 
@@ -82,32 +82,35 @@ function condition(tag) {
  * @param {Put} put
  * @param {AbortSignal} signal
  */
-async function store({ table, keys, value, type, expires, context, tag, idempotencyKey: name }, signal) {
-  if (isOutOfReach(keys)) {
+async function putItem(
+  { table, keys, value, type, expires, context, tag, idempotencyKey },
+  signal,
+) {
+  if (hasDotSegment(keys)) {
     const json = isJson(type);
     const request = {
       table,
-      ...keyInJson('partition_key', keys[0] ?? ''),
-      ...(keys[1] === undefined ? {} : keyInJson('sort_key', keys[1])),
+      ...keyField('partition_key', keys[0] ?? ''),
+      ...(keys[1] === undefined ? {} : keyField('sort_key', keys[1])),
       ...(context ? { context } : {}),
       ...condition(tag).fields,
       ...(expires ? { expires } : {}),
       content_type: type,
-      idempotency_key: name,
+      idempotency_key: idempotencyKey,
     };
     // Splice in the value as text, because parsing it would round long numbers.
     const text = JSON.stringify(request).slice(0, -1);
     const body = `{"requests":[{"put":${text},"value":${json ? value : JSON.stringify(value)}}}]}`;
     const headers = { 'Content-Type': 'application/json' };
-    await ask('v1/batch', { method: 'POST', headers, body, signal });
+    await fetchJson('v1/batch', { method: 'POST', headers, body, signal });
     return;
   }
   const query = expires ? `?expires=${encodeURIComponent(expires)}` : '';
-  await send(pathOf(table, keys) + query, {
+  await send(apiPath(table, keys) + query, {
     method: 'PUT',
     headers: {
       'Content-Type': type,
-      'Idempotency-Key': name,
+      'Idempotency-Key': idempotencyKey,
       ...(context ? { 'Kinfold-Context': context } : {}),
       ...condition(tag).headers,
     },
@@ -119,43 +122,49 @@ async function store({ table, keys, value, type, expires, context, tag, idempote
 /**
  * The initial contents of the edit form. A null value means binary data, which can be replaced but
  * not edited.
- * @typedef {{ value?: string | null, type?: string, expires?: string }} Start
+ * @typedef {{ value?: string | null, type?: string, expires?: string }} InitialFields
  */
 
 /**
  * Creates the value, content type and TTL fields, and a function that reads them.
- * @param {Start} start
+ * @param {InitialFields} start
  */
 function valueFields({ value = '', type = 'application/json', expires = '' }) {
   const text = h('textarea', { id: 'w-value', rows: '10', spellcheck: 'false' });
   text.value = value ?? '';
   // Browsers normalize line endings in a textarea, so send the original value if it is unedited.
-  const untouched = text.value;
-  const hasLongEnds = value?.includes('\r\n') ?? false;
-  const written = () => {
-    if (text.value === untouched) return value ?? '';
-    return hasLongEnds ? text.value.replaceAll('\n', '\r\n') : text.value;
+  const initialText = text.value;
+  const usesCrlf = value?.includes('\r\n') ?? false;
+  const editedValue = () => {
+    if (text.value === initialText) return value ?? '';
+    return usesCrlf ? text.value.replaceAll('\n', '\r\n') : text.value;
   };
-  const kind = h('input', { id: 'w-type', value: type, autocomplete: 'off', spellcheck: 'false' });
-  const end = h('input', {
+  const typeInput = h('input', {
+    id: 'w-type',
+    value: type,
+    autocomplete: 'off',
+    spellcheck: 'false',
+  });
+  const expiryInput = h('input', {
     id: 'w-expires',
     value: expires,
     autocomplete: 'off',
     placeholder: '30d',
   });
-  const hint = 'For example 30d, 2027-01-31T12:00:00Z or never. Leave empty for the table’s default.';
+  const hint =
+    'For example 30d, 2027-01-31T12:00:00Z or never. Leave empty for the table’s default.';
   const elements = [
-    field(
-      'Value',
-      text,
-      value === null && 'The current value is binary. Saving will replace it.',
-    ),
-    field('Content type', kind),
-    field('TTL or expiry time', end, hint),
+    field('Value', text, value === null && 'The current value is binary. Saving will replace it.'),
+    field('Content type', typeInput),
+    field('TTL or expiry time', expiryInput, hint),
   ];
   const read = () => {
-    if (isJson(kind.value)) checkJson(text.value);
-    return { value: written(), type: kind.value.trim(), expires: end.value.trim() };
+    if (isJson(typeInput.value)) checkJson(text.value);
+    return {
+      value: editedValue(),
+      type: typeInput.value.trim(),
+      expires: expiryInput.value.trim(),
+    };
   };
   return { elements, read };
 }
@@ -165,10 +174,10 @@ function valueFields({ value = '', type = 'application/json', expires = '' }) {
  * @param {Table} definition
  * @param {AbortSignal} signal
  */
-export async function takesOperations({ reconciler }, signal) {
+export async function usesDataType({ reconciler }, signal) {
   if (!reconciler || reconciler === 'none') return false;
   const path = `v1/reconcilers/${encodeURIComponent(reconciler)}`;
-  const module = await ask(path, { signal, fine: [403, 404] });
+  const module = await fetchJson(path, { signal, allowedStatuses: [403, 404] });
   return module.kind === 'data-type';
 }
 
@@ -186,14 +195,15 @@ function operationField(reconciler) {
  * @param {string} table
  * @param {string[]} keys
  * @param {string} operation
- * @param {string} name
+ * @param {string} idempotencyKey
  * @param {AbortSignal} signal
  */
-async function carryOut(table, keys, operation, name, signal) {
+async function applyOperation(table, keys, operation, idempotencyKey, signal) {
   checkJson(operation);
-  if (isOutOfReach(keys)) throw new Mistake('Browsers cannot use this key in a URL. Use “kinfold op” instead.');
-  const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': name };
-  const path = `${pathOf(table, keys)}/operations`;
+  if (hasDotSegment(keys))
+    throw new InputError('Browsers cannot use this key in a URL. Use “kinfold op” instead.');
+  const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': idempotencyKey };
+  const path = `${apiPath(table, keys)}/operations`;
   await send(path, { method: 'POST', headers, body: operation, signal });
   announce('Operation applied.');
 }
@@ -203,40 +213,46 @@ async function carryOut(table, keys, operation, name, signal) {
  * @param {Table} definition
  * @param {boolean} isDataType
  */
-export function writeAnew({ name, sort_keys: isSorted, reconciler, consistency }, isDataType) {
-  const names = new Names();
+export function openCreateDialog(
+  { name, sort_keys: hasSortKeys, reconciler, consistency },
+  isDataType,
+) {
+  const idempotencyKeys = new IdempotencyKeys();
   const partition = h('input', { id: 'w-key', autocomplete: 'off', spellcheck: 'false' });
   const sort = h('input', { id: 'w-sort', autocomplete: 'off', spellcheck: 'false' });
   const { elements, read } = valueFields({});
   const operation = operationField(reconciler ?? '');
   const isStrict = consistency === 'strict';
-  const beside = isStrict
+  const existingItemNote = isStrict
     ? 'The write fails if the item already exists. To replace an item, open it and choose Edit.'
     : 'If the item already exists, this value becomes a sibling. To replace an item, open it and choose Edit.';
-  confirm({
+  confirmAction({
     title: `Create item in ${name}`,
-    words: [
-      field(isSorted ? 'Partition key' : 'Key', partition),
-      isSorted && field('Sort key', sort),
-      ...(isDataType ? [operation.element] : [...elements, h('p', {}, beside)]),
+    content: [
+      field(hasSortKeys ? 'Partition key' : 'Key', partition),
+      hasSortKeys && field('Sort key', sort),
+      ...(isDataType ? [operation.element] : [...elements, h('p', {}, existingItemNote)]),
     ],
-    verb: 'Save',
-    what: 'Failed to save the item',
-    act: async (signal) => {
-      if (!partition.value) throw new Mistake('Enter an item key.');
-      const keys = [segment(partition.value)];
-      if (isSorted) keys.push(segment(sort.value));
+    submitLabel: 'Save',
+    errorTitle: 'Failed to save the item',
+    action: async (signal) => {
+      if (!partition.value) throw new InputError('Enter an item key.');
+      const keys = [encodeKey(partition.value)];
+      if (hasSortKeys) keys.push(encodeKey(sort.value));
       if (isDataType) {
-        const write = names.for(JSON.stringify([keys, operation.text.value]));
-        await carryOut(name, keys, operation.text.value, write, signal);
+        const idempotencyKey = idempotencyKeys.for(JSON.stringify([keys, operation.text.value]));
+        await applyOperation(name, keys, operation.text.value, idempotencyKey, signal);
       } else {
-        const said = read();
-        const write = names.for(JSON.stringify([keys, said]));
+        const fields = read();
+        const idempotencyKey = idempotencyKeys.for(JSON.stringify([keys, fields]));
         const tag = isStrict ? { tag: null } : {};
-        await store({ table: name, keys, ...said, ...tag, context: null, idempotencyKey: write }, signal);
+        await putItem(
+          { table: name, keys, ...fields, ...tag, context: null, idempotencyKey },
+          signal,
+        );
         announce('Item saved.');
       }
-      location.hash = itemAddress(name, keys);
+      location.hash = itemUrl(name, keys);
     },
   });
 }
@@ -245,32 +261,30 @@ export function writeAnew({ name, sort_keys: isSorted, reconciler, consistency }
  * Opens the dialog for editing an item. Saving replaces the siblings that the user has seen.
  * @param {string} table
  * @param {string[]} keys
- * @param {Start & { context: string | null, versions: number, tag?: Tag }} seen
+ * @param {InitialFields & { context: string | null, siblingCount: number, tag?: ExpectedETag }} current
  */
-export function writeOver(table, keys, seen) {
-  const names = new Names();
-  const { elements, read } = valueFields(seen);
-  const replaced = seen.versions === 1 ? 'the value' : `the ${counted(seen.versions, 'sibling')}`;
-  const { tag } = seen;
+export function openEditDialog(table, keys, current) {
+  const idempotencyKeys = new IdempotencyKeys();
+  const { elements, read } = valueFields(current);
+  const replaced =
+    current.siblingCount === 1 ? 'the value' : `the ${pluralize(current.siblingCount, 'sibling')}`;
+  const { tag } = current;
   const concurrent =
-    seen.context && seen.versions > 0
+    current.context && current.siblingCount > 0
       ? `Replaces ${replaced} shown. Concurrent writes are kept as siblings.`
       : 'There is no existing value to replace.';
   const conditional = 'The write fails if another client changes the item first.';
-  confirm({
+  confirmAction({
     title: 'Edit item',
-    words: [
-      ...elements,
-      h('p', {}, tag === undefined ? concurrent : conditional),
-    ],
-    verb: 'Save',
-    what: 'Failed to save the item',
-    act: async (signal) => {
-      const said = read();
-      const name = names.for(JSON.stringify(said));
+    content: [...elements, h('p', {}, tag === undefined ? concurrent : conditional)],
+    submitLabel: 'Save',
+    errorTitle: 'Failed to save the item',
+    action: async (signal) => {
+      const fields = read();
+      const idempotencyKey = idempotencyKeys.for(JSON.stringify(fields));
       const condition = tag === undefined ? {} : { tag };
-      const context = tag === undefined ? seen.context : null;
-      await store({ table, keys, ...said, ...condition, context, idempotencyKey: name }, signal);
+      const context = tag === undefined ? current.context : null;
+      await putItem({ table, keys, ...fields, ...condition, context, idempotencyKey }, signal);
       announce('Item saved.');
       reload();
     },
@@ -281,16 +295,16 @@ export function writeOver(table, keys, seen) {
  * @param {string} table
  * @param {string[]} keys
  * @param {string | null} context
- * @param {Tag} [tag]
+ * @param {ExpectedETag} [tag]
  */
-export function remove(table, keys, context, tag) {
-  confirm({
+export function openDeleteDialog(table, keys, context, tag) {
+  confirmAction({
     title: 'Delete this item?',
-    words: [
+    content: [
       h(
         'p',
         {},
-        key(keys.at(-1) ?? ''),
+        renderKey(keys.at(-1) ?? ''),
         ` will be deleted from ${table}. This cannot be undone.`,
       ),
       h(
@@ -301,25 +315,25 @@ export function remove(table, keys, context, tag) {
           : 'The delete fails if the item has changed since you loaded it.',
       ),
     ],
-    verb: 'Delete',
+    submitLabel: 'Delete',
     isDanger: true,
-    what: 'Failed to delete the item',
-    act: async (signal) => {
-      if (isOutOfReach(keys)) {
+    errorTitle: 'Failed to delete the item',
+    action: async (signal) => {
+      if (hasDotSegment(keys)) {
         const request = {
           table,
-          ...keyInJson('partition_key', keys[0] ?? ''),
-          ...(keys[1] === undefined ? {} : keyInJson('sort_key', keys[1])),
+          ...keyField('partition_key', keys[0] ?? ''),
+          ...(keys[1] === undefined ? {} : keyField('sort_key', keys[1])),
           ...(context && tag === undefined ? { context } : {}),
           ...condition(tag).fields,
         };
-        await tell('POST', 'v1/batch', { requests: [{ delete: request }] }, signal);
+        await sendJson('POST', 'v1/batch', { requests: [{ delete: request }] }, signal);
       } else {
         const headers = /** @type {{ [name: string]: string }} */ ({
           ...(context ? { 'Kinfold-Context': context } : {}),
           ...condition(tag).headers,
         });
-        await send(pathOf(table, keys), { method: 'DELETE', headers, signal });
+        await send(apiPath(table, keys), { method: 'DELETE', headers, signal });
       }
       announce('Item deleted.');
       reload();
@@ -333,16 +347,16 @@ export function remove(table, keys, context, tag) {
  * @param {string[]} keys
  * @param {string} reconciler
  */
-export function operate(table, keys, reconciler) {
-  const names = new Names();
+export function openOperationDialog(table, keys, reconciler) {
+  const idempotencyKeys = new IdempotencyKeys();
   const { text, element } = operationField(reconciler);
-  confirm({
+  confirmAction({
     title: 'Apply operation',
-    words: [element],
-    verb: 'Apply',
-    what: 'Operation failed',
-    act: async (signal) => {
-      await carryOut(table, keys, text.value, names.for(text.value), signal);
+    content: [element],
+    submitLabel: 'Apply',
+    errorTitle: 'Operation failed',
+    action: async (signal) => {
+      await applyOperation(table, keys, text.value, idempotencyKeys.for(text.value), signal);
       reload();
     },
   });
@@ -352,41 +366,44 @@ export function operate(table, keys, reconciler) {
  * Opens the dialog for running a transaction on strict tables.
  * @param {Table} definition the table used in the prefilled example
  */
-export function transact({ name: table, sort_keys: isSorted }) {
-  const names = new Names();
-  const place = (/** @type {string} */ key) => ({
+export function openTransactionDialog({ name: table, sort_keys: hasSortKeys }) {
+  const idempotencyKeys = new IdempotencyKeys();
+  const itemRef = (/** @type {string} */ key) => ({
     table,
     partition_key: key,
-    ...(isSorted ? { sort_key: '1' } : {}),
+    ...(hasSortKeys ? { sort_key: '1' } : {}),
   });
   const example = [
-    { put: { ...place('one'), value: {}, if_none_match: '*' } },
-    { check: { ...place('other'), if_match: '*' } },
+    { put: { ...itemRef('one'), value: {}, if_none_match: '*' } },
+    { check: { ...itemRef('other'), if_match: '*' } },
   ];
   const text = h('textarea', { id: 'w-requests', rows: '10', spellcheck: 'false' });
   text.value = `[\n${example.map((request) => `  ${JSON.stringify(request)}`).join(',\n')}\n]`;
   const hint = 'Up to 100 put, delete, operation or check requests, across any strict tables.';
-  confirm({
+  confirmAction({
     title: 'Run transaction',
-    words: [field('Requests', text, hint)],
-    verb: 'Run',
-    what: 'Transaction failed',
-    act: async (signal) => {
+    content: [field('Requests', text, hint)],
+    submitLabel: 'Run',
+    errorTitle: 'Transaction failed',
+    action: async (signal) => {
       checkJson(text.value);
-      const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': names.for(text.value) };
+      const headers = {
+        'Content-Type': 'application/json',
+        'Idempotency-Key': idempotencyKeys.for(text.value),
+      };
       // Splice in the requests as text, because parsing them would round long numbers.
       const body = `{"requests":${text.value}}`;
       try {
-        await ask('v1/transaction', { method: 'POST', headers, body, signal });
+        await fetchJson('v1/transaction', { method: 'POST', headers, body, signal });
       } catch (error) {
         if (!(error instanceof Problem) || error.code !== 'transaction_refused') throw error;
         // A rejected transaction may succeed after the items change, so retry with a new key.
-        names.for('');
-        const answers = /** @type {{ code: string, detail: string }[]} */ (error.document.answers);
-        const reasons = answers.flatMap(({ code, detail }, at) =>
-          code === 'not_done' ? [] : [`Request ${at + 1}: ${detail}.`],
+        idempotencyKeys.for('');
+        const results = /** @type {{ code: string, detail: string }[]} */ (error.document.answers);
+        const reasons = results.flatMap(({ code, detail }, index) =>
+          code === 'not_done' ? [] : [`Request ${index + 1}: ${detail}.`],
         );
-        throw new Mistake(`Nothing was changed. ${reasons.join(' ')}`);
+        throw new InputError(`Nothing was changed. ${reasons.join(' ')}`);
       }
       announce('Transaction committed.');
       reload();
