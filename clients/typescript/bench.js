@@ -1,45 +1,49 @@
-// What a get costs with this client, with undici and with fetch, by which the client asks: see
-// clients/bench.
+// Measures the CPU cost of a get with this client, undici and plain fetch, which the client uses.
+// See clients/bench.
 
 import { Pool } from "undici";
 
 import { Client } from "./dist/index.js";
 
-const AT_ONCE = 100;
-/** So many one after the other, for each of those at once. */
+const CONCURRENCY = 100;
+/** Number of sequential calls per worker. */
 const CALLS = 40;
 const ROUNDS = 7;
 const PATH = "/v1/tables/profiles/items/cost";
 
-/** Microseconds of processor time for a call. */
-async function cost(get) {
+/** Returns the CPU time per call, in microseconds. */
+async function cpuPerCall(get) {
   const calls = async () => {
     for (let call = 0; call < CALLS; call++) await get();
   };
-  const begun = process.cpuUsage();
-  await Promise.all(Array.from({ length: AT_ONCE }, calls));
-  const { user, system } = process.cpuUsage(begun);
-  return (user + system) / AT_ONCE / CALLS;
+  const start = process.cpuUsage();
+  await Promise.all(Array.from({ length: CONCURRENCY }, calls));
+  const { user, system } = process.cpuUsage(start);
+  return (user + system) / CONCURRENCY / CALLS;
 }
 
 const endpoints = process.env.KINFOLD_ENDPOINT.split(",");
 const table = new Client(endpoints).table("profiles");
 const pools = endpoints.map((endpoint) => new Pool(endpoint));
 let next = 0;
-const plain = async () => {
+const undiciGet = async () => {
   next = (next + 1) % pools.length;
   const { body } = await pools[next].request({ method: "GET", path: PATH });
   return body.json();
 };
 
-const fetched = async () => {
+const fetchGet = async () => {
   next = (next + 1) % endpoints.length;
   return (await fetch(endpoints[next] + PATH)).json();
 };
 
-for (let turn = 0; turn <= ROUNDS; turn++) {
-  const costs = [await cost(() => table.get("cost")), await cost(plain), await cost(fetched)];
-  // The first one makes the connections.
-  if (turn > 0) console.log(...costs);
+for (let round = 0; round <= ROUNDS; round++) {
+  const costs = [
+    await cpuPerCall(() => table.get("cost")),
+    await cpuPerCall(undiciGet),
+    await cpuPerCall(fetchGet),
+  ];
+  // The first round warms up the connections.
+  if (round > 0) console.log(...costs);
 }
 process.exit();

@@ -1,5 +1,5 @@
-// Builds the package: one module without dependencies, and its types. npm runs this also where it
-// installs the package from this folder, for which it brings no tools.
+// Builds the package as one dependency-free module with type declarations. npm also runs this
+// script when installing from this directory, where the build tools may be missing.
 
 import { execSync } from "node:child_process";
 import { existsSync } from "node:fs";

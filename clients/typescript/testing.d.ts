@@ -2,23 +2,23 @@ import type { Client } from "kinfold-client";
 
 export type Tables = Readonly<Record<string, Readonly<Record<string, unknown>>>>;
 
-/** A node for the tests of an application. */
+/** A temporary node for application tests. */
 export interface Node {
-  /** Where it listens, for clients of the application. */
+  /** The URLs to pass to the application's clients. */
   readonly endpoints: readonly string[];
   readonly client: Client;
-  /** Makes all tables anew, and empty. What was made beside them goes. */
+  /** Drops all tables and recreates the configured ones, empty. */
   reset(): Promise<void>;
   stop(): Promise<void>;
 }
 
 export interface NodeOptions {
-  /** Its tables; where none are named, those of `kinfold dev`. */
+  /** The tables to create. Defaults to the tables of `kinfold dev`. */
   tables?: Tables;
-  /** The program `kinfold`; where none is named, that of KINFOLD_BIN, of the package `kinfold-server`, or
-   * the one on the PATH. */
+  /** Path of the kinfold binary. Defaults to KINFOLD_BIN, then the `kinfold-server` package, then
+   * the PATH. */
   program?: string;
 }
 
-/** Starts a node, which runs until `stop()`, or until the program ends. */
+/** Starts a node that runs until `stop()` or process exit. */
 export function startNode(options?: NodeOptions): Promise<Node>;

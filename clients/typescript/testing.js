@@ -1,4 +1,4 @@
-// A node for the tests of an application, in Node.js: see docs/testing.md.
+// Starts a temporary node for application tests in Node.js. See docs/clients.md.
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
@@ -7,34 +7,36 @@ import { createInterface } from "node:readline";
 
 import { Client } from "kinfold-client";
 
-/** Files here are in memory. */
-const MEMORY = "/dev/shm";
+/** An in-memory file system for the node's data. */
+const TMPFS = "/dev/shm";
 
-/** Milliseconds that a node may take to end. */
-const END_PATIENCE_MS = 10_000;
+/** How long to wait for a graceful shutdown. */
+const SHUTDOWN_TIMEOUT_MS = 10_000;
 
 export async function startNode({ tables, program } = {}) {
-  const name = program ?? process.env.KINFOLD_BIN ?? (await installed()) ?? "kinfold";
+  const name = program ?? process.env.KINFOLD_BIN ?? (await packagedBinary()) ?? "kinfold";
   let started = await start(name, "--nodes", "1");
-  // An earlier release has three nodes, and takes longer.
-  if (!started.line && started.said.includes("--nodes")) started = await start(name);
-  const { line, said, stop } = started;
-  if (!line) throw new Error(`${name} does not start:\n${said}`);
+  // Older releases lack --nodes and always start three nodes, which is slower.
+  if (!started.line && started.log.includes("--nodes")) started = await start(name);
+  const { line, log, stop } = started;
+  if (!line) throw new Error(`${name} failed to start:\n${log}`);
   const endpoints = JSON.parse(line).nodes.map(({ endpoint }) => endpoint);
   const client = new Client(endpoints);
-  const wanted = tables ? fitting(tables, endpoints.length) : await client.tables();
+  const definitions = tables ? adaptSettings(tables, endpoints.length) : await client.tables();
   const reset = async () => {
-    const there = Object.keys({ ...(await client.tables()), ...wanted });
-    await Promise.all(there.map((table) => client.dropTable(table)));
-    const made = Object.entries(wanted).map(([table, said]) => client.makeTable(table, said));
-    await Promise.all(made);
+    const names = Object.keys({ ...(await client.tables()), ...definitions });
+    await Promise.all(names.map((table) => client.dropTable(table)));
+    const creations = Object.entries(definitions).map(([table, settings]) =>
+      client.makeTable(table, settings),
+    );
+    await Promise.all(creations);
   };
   if (tables) await reset();
   return { endpoints, client, reset, stop };
 }
 
-/** The program of the package `kinfold-server`, if there is one for this machine. */
-async function installed() {
+/** Returns the binary of the `kinfold-server` package, or undefined if it is unavailable. */
+async function packagedBinary() {
   try {
     return (await import("kinfold-server")).program;
   } catch {
@@ -42,49 +44,48 @@ async function installed() {
   }
 }
 
-/** The tables' settings; where there is one node, it has the only copy of each item. */
-function fitting(tables, nodes) {
+/** Returns the table settings, reduced to one replica if there is only one node. */
+function adaptSettings(tables, nodes) {
   if (nodes > 1) return tables;
-  const all = Object.entries(tables).map(([table, { n, r, w, ...said }]) => {
-    return [table, { ...said, n: 1 }];
+  const all = Object.entries(tables).map(([table, { n, r, w, ...settings }]) => {
+    return [table, { ...settings, n: 1 }];
   });
   return Object.fromEntries(all);
 }
 
-/** Starts the program, and waits until it says where its nodes are, or ends. */
-async function start(name, ...more) {
-  const node = spawn(name, ["dev", ...more, "--port-base", "0", "--json"], {
-    env: { ...process.env, ...(isWritable(MEMORY) ? { TMPDIR: MEMORY } : {}) },
+/** Starts the binary and waits until it prints its endpoints or exits. */
+async function start(name, ...args) {
+  const node = spawn(name, ["dev", ...args, "--port-base", "0", "--json"], {
+    env: { ...process.env, ...(isWritable(TMPFS) ? { TMPDIR: TMPFS } : {}) },
     stdio: ["ignore", "pipe", "pipe"],
   });
-  // Told so, it removes its data.
-  const end = () => node.kill("SIGTERM");
-  process.once("exit", end);
-  let said = "";
+  // On SIGTERM the node removes its data directory.
+  const terminate = () => node.kill("SIGTERM");
+  process.once("exit", terminate);
+  let log = "";
   node.stderr.on("data", (data) => {
-    said += data;
+    log += data;
   });
-  const ended = once(node, "close").catch((error) => {
-    throw new Error(
-      `there is no program ${name}: install kinfold-server, or say in KINFOLD_BIN where it is`,
-      { cause: error },
-    );
+  const exited = once(node, "close").catch((error) => {
+    throw new Error(`binary ${name} not found: install kinfold-server or set KINFOLD_BIN`, {
+      cause: error,
+    });
   });
   const first = once(createInterface(node.stdout), "line").then(([line]) => line);
-  const line = await Promise.race([first, ended.then(() => undefined)]);
+  const line = await Promise.race([first, exited.then(() => undefined)]);
   const stop = async () => {
-    process.off("exit", end);
-    end();
-    const late = setTimeout(() => node.kill("SIGKILL"), END_PATIENCE_MS);
-    await ended;
-    clearTimeout(late);
+    process.off("exit", terminate);
+    terminate();
+    const killTimer = setTimeout(() => node.kill("SIGKILL"), SHUTDOWN_TIMEOUT_MS);
+    await exited;
+    clearTimeout(killTimer);
   };
-  return { line, said, stop };
+  return { line, log, stop };
 }
 
-function isWritable(folder) {
+function isWritable(directory) {
   try {
-    accessSync(folder, constants.W_OK);
+    accessSync(directory, constants.W_OK);
     return true;
   } catch {
     return false;

@@ -1,38 +1,45 @@
-// Batches: many requests for items at once.
+// Batch requests.
 //
-// Promises: every request has an answer, in their order; what fails for the moment is sent again,
-// as single calls are; each write has an idempotency key of its own, so that none is done twice.
+// Results are returned in request order. Transient failures are retried, and each write has its own
+// idempotency key so that retries are deduplicated.
 
-import { alone, tooLarge } from "./alone.js";
 import { toBase64, toBytes, toText } from "./bytes.js";
 import { type Delivery, pause } from "./delivery.js";
 import { Refused } from "./errors.js";
-import { Item, Said } from "./items.js";
+import { Item, JsonItem } from "./items.js";
 import { elements, members } from "./json.js";
 import { type Key, partitionKey, sortKey } from "./keys.js";
 import {
-  checkNames,
+  checkOptionNames,
+  contextToken,
   type DeleteOptions,
-  freshKey,
+  formatExpiry,
+  newIdempotencyKey,
   type OperateOptions,
   PUT,
   type PutOptions,
-  toEnd,
-  token,
 } from "./options.js";
-import { isPassing, MAX_TRIES } from "./plan.js";
-import { isAbsent, jsonOf, mayBeStored, type Problem, type Reply, refusal } from "./replies.js";
+import { isolateOversized, sendIndividually } from "./oversized.js";
+import {
+  errorFromReply,
+  isAbsent,
+  jsonBody,
+  mayBeStored,
+  type Problem,
+  type Reply,
+} from "./replies.js";
+import { isRetryable, MAX_ATTEMPTS } from "./retry.js";
 import { encode, isJson, JSON_TYPE, toJson } from "./values.js";
 
-/** The most requests that a node takes at once. */
+/** The server's limit on requests per batch. */
 const MAX_REQUESTS = 1_000;
-/** How many bytes of requests go into one batch: nodes take 16 MiB, and each busy node that a batch
- * meets costs the time to send it. */
+/** Maximum encoded size of a batch. Nodes accept 16 MiB, but every retry resends the whole
+ * batch. */
 const MAX_BYTES = 8 * 1024 * 1024;
-/** Milliseconds until what failed for the moment is sent again: as long as nodes say. */
-const PAUSE_MS = 1_000;
+/** Delay before transient failures are retried. Matches the server's `Retry-After`. */
+const RETRY_DELAY_MS = 1_000;
 
-interface Place {
+interface ItemAddress {
   table: string;
   key: Key;
 }
@@ -40,89 +47,90 @@ interface Place {
 type Options<T> = Omit<T, "signal">;
 
 const { signal: _, ...WRITE } = PUT;
-/** What any of the requests may say. */
+/** The fields that a batch request may have. */
 const FIELDS = { ...WRITE, table: true, key: true, value: true, operation: true } as const;
 
 /** One request of a batch. */
 export type Ask =
-  | { get: Place }
-  | { put: Place & { value: unknown } & Options<PutOptions> }
-  | { delete: Place & Options<DeleteOptions> }
-  | { operate: Place & { operation: unknown } & Options<OperateOptions> };
+  | { get: ItemAddress }
+  | { put: ItemAddress & { value: unknown } & Options<PutOptions> }
+  | { delete: ItemAddress & Options<DeleteOptions> }
+  | { operate: ItemAddress & { operation: unknown } & Options<OperateOptions> };
 
-/** What became of it: the item of a get or an operation, the context of a put or a delete, or why it
- * failed. */
+/** The result of a batch request: an item for get and operate, a causal context for put and delete,
+ * or the error. */
 export type Answer<A extends Ask = Ask> =
-  Refused | (A extends { get: Place } | { operate: Place } ? Item<unknown> : string);
+  Refused | (A extends { get: ItemAddress } | { operate: ItemAddress } ? Item<unknown> : string);
 
 export type Answers<A extends readonly Ask[]> = { -readonly [At in keyof A]: Answer<A[At]> };
 
-interface Open {
-  at: number;
-  ask: Ask;
+interface PendingRequest {
+  index: number;
+  request: Ask;
   text: string;
   isUncertain: boolean;
 }
 
 export async function batch(
   delivery: Delivery,
-  asks: readonly Ask[],
+  requests: readonly Ask[],
   signal: AbortSignal | undefined,
 ): Promise<Answer[]> {
-  // To delete nothing is done at once.
-  const answers: Answer[] = asks.map(() => "");
-  let open = asks.flatMap((ask, at): Open[] =>
-    "delete" in ask && token(ask.delete.context) === ""
+  // A delete with an empty context is a no-op whose result is the empty context.
+  const results: Answer[] = requests.map(() => "");
+  let pending = requests.flatMap((request, index): PendingRequest[] =>
+    "delete" in request && contextToken(request.delete.context) === ""
       ? []
-      : [{ at, ask, text: write(ask), isUncertain: false }],
+      : [{ index, request, text: encodeRequest(request), isUncertain: false }],
   );
-  for (let tries = 1; open.length > 0; tries++) {
-    const again: Open[] = [];
-    while (open.length > 0) {
-      const part = open.slice(0, fitting(open.slice(0, MAX_REQUESTS).map(length)));
-      const [first] = part;
+  for (let tries = 1; pending.length > 0; tries++) {
+    const retries: PendingRequest[] = [];
+    while (pending.length > 0) {
+      const chunk = pending.slice(0, batchSize(pending.slice(0, MAX_REQUESTS).map(length)));
+      const [first] = chunk;
       if (first && length(first) > MAX_BYTES) {
-        // One that is as large as a batch is a request of its own.
-        answers[first.at] = await alone(delivery, first.ask, signal);
-        open = open.slice(1);
+        // A request that exceeds the batch size limit is sent individually.
+        results[first.index] = await sendIndividually(delivery, first.request, signal);
+        pending = pending.slice(1);
         continue;
       }
-      const reply = await send(delivery, part, signal);
-      // Of a batch that failed in part, the answer is a problem that has them, too.
-      if (!("answers" in jsonOf(reply))) {
-        const large = await tooLarge(delivery, jsonOf(reply), part, signal);
-        if (large.size === 0) throw refused(reply, part);
-        for (const [{ at }, answer] of large) answers[at] = answer;
-        open = open.filter((one) => !large.has(one));
+      const reply = await send(delivery, chunk, signal);
+      // After a partial failure, the error response also contains the per-request results.
+      if (!("answers" in jsonBody(reply))) {
+        const oversized = await isolateOversized(delivery, jsonBody(reply), chunk, signal);
+        if (oversized.size === 0) throw batchError(reply, chunk);
+        for (const [{ index }, result] of oversized) results[index] = result;
+        pending = pending.filter((entry) => !oversized.has(entry));
         continue;
       }
-      open = open.slice(part.length);
-      const told = elements(members(toText(reply.body)).get("answers") ?? "[]");
-      for (const [place, one] of part.entries()) {
-        const text = told[place] ?? "{}";
-        const said = JSON.parse(text) as Problem;
-        const status = said.status ?? 0;
-        one.isUncertain ||= !("get" in one.ask) && status >= 400 && mayBeStored(status, said);
-        answers[one.at] = read(one, text, said);
-        if ("get" in one.ask && said.code === "answer_too_large") {
-          answers[one.at] = await alone(delivery, one.ask, signal);
+      pending = pending.slice(chunk.length);
+      const resultTexts = elements(members(toText(reply.body)).get("answers") ?? "[]");
+      for (const [position, entry] of chunk.entries()) {
+        const text = resultTexts[position] ?? "{}";
+        const fields = JSON.parse(text) as Problem;
+        const status = fields.status ?? 0;
+        entry.isUncertain ||=
+          !("get" in entry.request) && status >= 400 && mayBeStored(status, fields);
+        results[entry.index] = parseResult(entry, text, fields);
+        if ("get" in entry.request && fields.code === "answer_too_large") {
+          results[entry.index] = await sendIndividually(delivery, entry.request, signal);
         }
-        if (isPassing(status)) again.push(one);
+        if (isRetryable(status)) retries.push(entry);
       }
     }
-    if (tries === MAX_TRIES) break;
-    open = again;
-    if (open.length > 0) await pause(PAUSE_MS, signal);
+    if (tries === MAX_ATTEMPTS) break;
+    pending = retries;
+    if (pending.length > 0) await pause(RETRY_DELAY_MS, signal);
   }
-  return answers;
+  return results;
 }
 
-function length({ text }: Open): number {
+function length({ text }: PendingRequest): number {
   return toBytes(text).length;
 }
 
-/** How many requests go into one batch, of which these are the lengths in bytes. */
-export function fitting(lengths: readonly number[]): number {
+/** Returns how many leading requests fit in one batch, given their sizes in bytes. */
+export function batchSize(lengths: readonly number[]): number {
   let bytes = 0;
   let count = 0;
   for (const length of lengths.slice(0, MAX_REQUESTS)) {
@@ -135,64 +143,75 @@ export function fitting(lengths: readonly number[]): number {
 
 function send(
   delivery: Delivery,
-  part: readonly Open[],
+  chunk: readonly PendingRequest[],
   signal: AbortSignal | undefined,
 ): Promise<Reply> {
   return delivery.send({
     method: "POST",
     path: "/v1/batch",
     headers: { "content-type": JSON_TYPE },
-    body: `{"requests":[${part.map(({ text }) => text).join(",")}]}`,
+    body: `{"requests":[${chunk.map(({ text }) => text).join(",")}]}`,
     signal,
   });
 }
 
-/** Why a node took none of a batch. It counts the requests from the batch's first, and users from the
- * first of all. */
-function refused(reply: Reply, part: readonly Open[]): Refused {
-  const { status, code, detail, mayBeStored } = refusal(reply);
-  const shown = detail.replace(/^request (\d+)(?=:)/, (told, at: string) => {
-    const one = part[Number(at)];
-    return one ? `request ${one.at}` : told;
+/** Builds the error for a rejected batch. Translates the server's index within the chunk to the
+ * index in the caller's list. */
+function batchError(reply: Reply, chunk: readonly PendingRequest[]): Refused {
+  const { status, code, detail, mayBeStored } = errorFromReply(reply);
+  const message = detail.replace(/^request (\d+)(?=:)/, (match, index: string) => {
+    const entry = chunk[Number(index)];
+    return entry ? `request ${entry.index}` : match;
   });
-  // What came before this one may have been done.
-  return new Refused(status, code, shown, mayBeStored || (part[0]?.at ?? 0) > 0);
+  // Earlier chunks may already have been applied.
+  return new Refused(status, code, message, mayBeStored || (chunk[0]?.index ?? 0) > 0);
 }
 
-function read({ ask, isUncertain }: Open, text: string, said: Problem): Answer {
-  const { status = 0, code = "", detail = "" } = said;
-  if (status > 300 && !isAbsent(status, said))
-    return new Refused(status, code, detail, isUncertain, tableOf(ask));
-  const item = new Said(text);
-  const about = item.about();
-  return "get" in ask || "operate" in ask ? new Item(item.stored(), about) : about.context;
+function parseResult(
+  { request, isUncertain }: PendingRequest,
+  text: string,
+  fields: Problem,
+): Answer {
+  const { status = 0, code = "", detail = "" } = fields;
+  if (status > 300 && !isAbsent(status, fields))
+    return new Refused(status, code, detail, isUncertain, tableOf(request));
+  const item = new JsonItem(text);
+  const metadata = item.metadata();
+  return "get" in request || "operate" in request
+    ? new Item(item.siblings(), metadata)
+    : metadata.context;
 }
 
-function tableOf(ask: Ask): string | undefined {
-  const [place] = Object.values(ask) as Place[];
-  return place?.table;
+function tableOf(request: Ask): string | undefined {
+  const [address] = Object.values(request) as ItemAddress[];
+  return address?.table;
 }
 
-/** A request, as nodes read it. */
-function write(ask: Ask): string {
-  if ("get" in ask) return toJson({ get: place(ask.get) });
-  if ("delete" in ask) return toJson({ delete: written(ask.delete) });
-  if ("operate" in ask) {
-    return toJson({ operation: { ...written(ask.operate), body: ask.operate.operation } });
+/** Serializes one request of a batch as JSON. */
+function encodeRequest(request: Ask): string {
+  if ("get" in request) return toJson({ get: checkedKeyFields(request.get) });
+  if ("delete" in request) return toJson({ delete: writeFields(request.delete) });
+  if ("operate" in request) {
+    return toJson({
+      operation: { ...writeFields(request.operate), body: request.operate.operation },
+    });
   }
-  if (!("put" in ask)) throw new TypeError("a request is one of get, put, delete and operate");
+  if (!("put" in request)) throw new TypeError("a request is one of get, put, delete and operate");
   return toJson({
-    put: { ...written(ask.put), ...valueInJson(ask.put.value, ask.put.contentType) },
+    put: {
+      ...writeFields(request.put),
+      ...valueFields(request.put.value, request.put.contentType),
+    },
   });
 }
 
-function place(said: Place) {
-  checkNames(said, FIELDS);
-  return placeOf(said);
+function checkedKeyFields(fields: ItemAddress) {
+  checkOptionNames(fields, FIELDS);
+  return keyFields(fields);
 }
 
-/** Where an item is, as requests have it that are JSON. */
-export function placeOf({ table, key }: Place) {
+/** Returns the JSON request fields that identify an item. */
+export function keyFields({ table, key }: ItemAddress) {
   const sort = sortKey(key);
   return {
     table,
@@ -201,19 +220,19 @@ export function placeOf({ table, key }: Place) {
   };
 }
 
-function written(write: Place & Options<PutOptions>) {
+function writeFields(write: ItemAddress & Options<PutOptions>) {
   return {
-    ...place(write),
-    context: token(write.context) || undefined,
-    expires: toEnd(write.expires),
+    ...checkedKeyFields(write),
+    context: contextToken(write.context) || undefined,
+    expires: formatExpiry(write.expires),
     w: write.w,
     quorum: write.quorum,
-    idempotency_key: write.idempotencyKey ?? freshKey(),
+    idempotency_key: write.idempotencyKey ?? newIdempotencyKey(),
   };
 }
 
-/** A value with its type, as requests have it that are JSON. */
-export function valueInJson(value: unknown, type: string | undefined) {
+/** Returns the JSON request fields for a value and its content type. */
+export function valueFields(value: unknown, type: string | undefined) {
   const { body, contentType } = encode(value, type);
   const isBytes = value instanceof Uint8Array || (typeof value === "string" && isJson(contentType));
   return isBytes

@@ -1,21 +1,21 @@
-// Bytes as text, and back.
+// UTF-8 and base64 conversion.
 
 const encoder = new TextEncoder();
-// A mark at the beginning belongs to the text.
+// Preserve a leading byte order mark.
 const lenient = new TextDecoder("utf-8", { ignoreBOM: true });
 const strict = new TextDecoder("utf-8", { ignoreBOM: true, fatal: true });
 
-/** The UTF-8 of a text; bytes as they are. */
+/** Encodes a string as UTF-8. Returns bytes unchanged. */
 export function toBytes(data: string | Uint8Array): Uint8Array {
   return typeof data === "string" ? encoder.encode(data) : data;
 }
 
-/** The text of UTF-8. What is none becomes U+FFFD. */
+/** Decodes UTF-8, replacing invalid sequences with U+FFFD. */
 export function toText(data: string | Uint8Array): string {
   return typeof data === "string" ? data : lenient.decode(data);
 }
 
-/** The same, or undefined where the bytes are no UTF-8. */
+/** Decodes UTF-8. Returns undefined if the input is invalid. */
 export function toExactText(data: string | Uint8Array): string | undefined {
   if (typeof data === "string") return data;
   try {
@@ -25,13 +25,13 @@ export function toExactText(data: string | Uint8Array): string | undefined {
   }
 }
 
-/** How many bytes are made characters at once: a call takes only so many arguments. */
+/** Bytes per `String.fromCharCode` call, to stay below the engine's argument limit. */
 const CHUNK = 0x8000;
 
 export function toBase64(bytes: Uint8Array): string {
   let characters = "";
-  for (let at = 0; at < bytes.length; at += CHUNK) {
-    characters += String.fromCharCode(...bytes.subarray(at, at + CHUNK));
+  for (let index = 0; index < bytes.length; index += CHUNK) {
+    characters += String.fromCharCode(...bytes.subarray(index, index + CHUNK));
   }
   return btoa(characters);
 }

@@ -1,50 +1,49 @@
-// Which items of a table changed.
+// The change feed reader.
 
 import type { Delivery } from "./delivery.js";
-import { Change, Said } from "./items.js";
+import { Change, JsonItem } from "./items.js";
 import { query, tablePath } from "./keys.js";
 import { type Page, readPage } from "./lists.js";
-import { checkNames, type Names } from "./options.js";
+import { checkOptionNames, type OptionNames } from "./options.js";
 
-/** Changes that are asked for at once: the most that a node gives. */
-const PAGE = 1_000;
-/** The longest that a node waits for a change, in milliseconds. */
+/** Changes per request. This is the server's maximum. */
+const PAGE_SIZE = 1_000;
+/** The server's maximum long-poll duration. */
 const MAX_WAIT_MS = 60_000;
 
 export interface ChangesOptions {
-  /** Goes on where an earlier reader stopped; "start" begins with the oldest change that is kept.
-   * Without one the changes begin now. */
+  /** The position to resume from, or "start" for the oldest retained change. Defaults to now. */
   cursor?: string | undefined;
-  /** Goes on for ever, and has nodes wait so long for a change before they say that there is none:
-   * a span like "30s", up to a minute. Without it the changes end when there are no more. */
+  /** The long-poll duration, such as "30s", up to one minute. If set, iteration continues
+   * indefinitely; otherwise it stops once it has caught up. */
   wait?: string | undefined;
-  /** Ends them, with an error. */
+  /** Aborts the iteration with an error. */
   signal?: AbortSignal | undefined;
 }
 
-const CHANGES: Names<ChangesOptions> = { cursor: true, wait: true, signal: true };
+const CHANGES_OPTIONS: OptionNames<ChangesOptions> = { cursor: true, wait: true, signal: true };
 
 export async function* changes<T>(
   delivery: Delivery,
   table: string,
   options: ChangesOptions,
 ): AsyncGenerator<Change<T>, void, undefined> {
-  checkNames(options, CHANGES);
+  checkOptionNames(options, CHANGES_OPTIONS);
   const { wait, signal } = options;
   let cursor = options.cursor ?? (await readCursor(delivery, table, signal));
   for (;;) {
     const page = await read(delivery, table, { cursor, wait, signal });
     const next = page.cursor ?? cursor;
-    for (const [at, item] of page.items.entries()) {
-      // Who stops within a page gets all of it again: one cursor covers it as a whole.
-      yield new Change<T>(new Said(item), at < page.items.length - 1 ? cursor : next);
+    for (const [index, item] of page.items.entries()) {
+      // Cursors have page granularity, so resuming mid-page redelivers the whole page.
+      yield new Change<T>(new JsonItem(item), index < page.items.length - 1 ? cursor : next);
     }
     cursor = next;
     if (wait === undefined && page.items.length === 0) return;
   }
 }
 
-/** Where a table's changes stand now. */
+/** Returns the current position of a table's change feed. */
 export async function readCursor(
   delivery: Delivery,
   table: string,
@@ -55,17 +54,17 @@ export async function readCursor(
 
 function read(delivery: Delivery, table: string, options: ChangesOptions): Promise<Page> {
   const { cursor, wait, signal } = options;
-  const path = `${tablePath(table)}/changes${query({ cursor, wait, limit: PAGE })}`;
+  const path = `${tablePath(table)}/changes${query({ cursor, wait, limit: PAGE_SIZE })}`;
   return readPage(delivery, table, {
     method: "GET",
     path,
-    waitMs: wait === undefined ? 0 : spanMs(wait),
+    waitMs: wait === undefined ? 0 : durationMs(wait),
     signal,
   });
 }
 
-/** How long a span is, at least: nodes read it exactly. */
-export function spanMs(span: string): number {
-  const seconds = /^\s*(\d+(?:\.\d+)?)\s*s\s*$/.exec(span)?.[1];
+/** Returns an upper bound for a long-poll duration. The server parses the exact value. */
+export function durationMs(duration: string): number {
+  const seconds = /^\s*(\d+(?:\.\d+)?)\s*s\s*$/.exec(duration)?.[1];
   return seconds === undefined ? MAX_WAIT_MS : Number(seconds) * 1000;
 }

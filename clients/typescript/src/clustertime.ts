@@ -1,52 +1,54 @@
-// The cluster's time, which nodes give as the `Date` of their answers.
+// Estimates the cluster's clock from the `Date` headers of responses.
 //
-// Strict tables forget what became of a write by the time when it was first sent, so all go by one
-// clock. What is not certain is not said: a node then takes the time when the write arrives.
+// Strict tables expire deduplication records by the time a write was first sent, so that timestamp
+// must use the cluster's clock. Without a reliable estimate the client omits the timestamp, and the
+// node uses the arrival time.
 
-/** Milliseconds that this machine's clocks may go apart until one of them was set, or stood still. */
-const JUMP_MS = 1_000;
+/** A sample is discarded once the wall and monotonic clocks diverge by this much, which indicates a
+ * clock step or a suspend. */
+const MAX_CLOCK_JUMP_MS = 1_000;
 
-/** What the answers of one endpoint say. */
-interface Heard {
-  /** The last date, which is the same for a second. */
-  text: string;
-  /** By how much that clock is ahead of this machine's; a little less, since an answer takes its
-   * time. */
-  aheadMs: number;
-  /** The difference of this machine's clocks at that moment. */
-  apartMs: number;
+/** The latest clock reading from one endpoint. */
+interface ClockSample {
+  /** The `Date` header, kept to avoid parsing duplicates. */
+  httpDate: string;
+  /** The endpoint's clock minus the local clock, underestimated by the response latency. */
+  offsetMs: number;
+  /** Local wall time minus monotonic time when the sample was taken. */
+  clockDeltaMs: number;
 }
 
 export class ClusterTime {
-  readonly #heard = new Map<string, Heard>();
-  readonly #steady: () => number;
+  readonly #samples = new Map<string, ClockSample>();
+  readonly #monotonic: () => number;
   readonly #wall: () => number;
 
-  constructor(steady: () => number, wall: () => number) {
-    this.#steady = steady;
+  constructor(monotonic: () => number, wall: () => number) {
+    this.#monotonic = monotonic;
     this.#wall = wall;
   }
 
-  /** Takes the `Date` of an answer that has just come. Browsers do not show it. */
-  hear(url: string, text: string | null): void {
-    if (text === null || text === this.#heard.get(url)?.text) return;
+  /** Records the `Date` header of a response that just arrived. Browsers hide this header. */
+  observe(url: string, httpDate: string | null): void {
+    if (httpDate === null || httpDate === this.#samples.get(url)?.httpDate) return;
     const now = this.#wall();
-    const aheadMs = Date.parse(text) - now;
-    // What is before the node may write anything.
-    if (Number.isNaN(aheadMs)) return;
-    this.#heard.set(url, { text, aheadMs, apartMs: now - this.#steady() });
+    const offsetMs = Date.parse(httpDate) - now;
+    // A proxy may send an invalid date.
+    if (Number.isNaN(offsetMs)) return;
+    this.#samples.set(url, { httpDate, offsetMs, clockDeltaMs: now - this.#monotonic() });
   }
 
-  /** What time it was so long ago; undefined if nobody can tell. */
-  text(agoMs: number): string | undefined {
+  /** Returns the cluster time `agoMs` ago as an HTTP date, or undefined if it is unknown. */
+  httpDate(agoMs: number): string | undefined {
     const now = this.#wall();
-    const apartMs = now - this.#steady();
-    const known = [...this.#heard.values()]
-      .filter((heard) => Math.abs(heard.apartMs - apartMs) < JUMP_MS)
-      .map(({ aheadMs }) => aheadMs)
+    const clockDeltaMs = now - this.#monotonic();
+    const offsets = [...this.#samples.values()]
+      .filter((sample) => Math.abs(sample.clockDeltaMs - clockDeltaMs) < MAX_CLOCK_JUMP_MS)
+      .map(({ offsetMs }) => offsetMs)
       .sort((one, other) => one - other);
-    // One node's clock may be wrong. Of two the later time would be the worse mistake.
-    const aheadMs = known[(known.length - 1) >> 1];
-    return aheadMs === undefined ? undefined : new Date(now + aheadMs - agoMs).toUTCString();
+    // The median tolerates one wrong clock. Use the lower median, because a timestamp that is too
+    // late is the more harmful error.
+    const offsetMs = offsets[(offsets.length - 1) >> 1];
+    return offsetMs === undefined ? undefined : new Date(now + offsetMs - agoMs).toUTCString();
   }
 }

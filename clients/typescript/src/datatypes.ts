@@ -1,11 +1,11 @@
-// Tables of the built-in data types. Changes that are made at the same moment all count.
+// Handles to tables of the built-in data types. Concurrent operations are merged.
 
 import type { Key } from "./keys.js";
 import type { DeleteOptions, OperateOptions, ReadOptions } from "./options.js";
 import type { Table } from "./table.js";
 
 class DataType<T> {
-  /** The same table, for what has no call here, such as contexts. */
+  /** The underlying table, for lower-level access such as causal contexts. */
   readonly table: Table<T>;
   readonly #empty: () => T;
 
@@ -15,12 +15,12 @@ class DataType<T> {
     this.#empty = empty;
   }
 
-  /** What is there; something empty, or 0, if there is nothing. */
+  /** Returns the value, or an empty collection or 0 if the item does not exist. */
   async get(key: Key, options?: ReadOptions): Promise<T> {
     return (await this.table.get(key, options)).value ?? this.#empty();
   }
 
-  /** Deletes the item, as far as this request sees it. */
+  /** Deletes the item. Concurrent writes that the delete has not observed survive. */
   async delete(key: Key, options?: DeleteOptions): Promise<void> {
     await this.table.delete(key, options);
   }
@@ -30,56 +30,56 @@ class DataType<T> {
   }
 }
 
-/** Carts: things, and how many there are of each. The reconciler is `or-cart`. */
+/** Shopping carts that map products to quantities. Requires the `or-cart` reconciler. */
 export class Cart extends DataType<Record<string, number>> {
   /** @internal */
   constructor(table: Table<Record<string, number>>) {
     super(table, () => ({}));
   }
 
-  /** Adds so many of a thing, and returns the cart. */
+  /** Increases a product's quantity and returns the cart. */
   add(key: Key, thing: string, quantity = 1, options?: OperateOptions) {
     return this.operate(key, { add: thing, quantity }, options);
   }
 
-  /** Makes it so many, and returns the cart. */
+  /** Sets a product's quantity and returns the cart. */
   set(key: Key, thing: string, quantity: number, options?: OperateOptions) {
     return this.operate(key, { set: thing, quantity }, options);
   }
 
-  /** Removes a thing, and returns the cart. */
+  /** Removes a product and returns the cart. */
   remove(key: Key, thing: string, options?: OperateOptions) {
     return this.operate(key, { remove: thing }, options);
   }
 }
 
-/** Numbers that go up and down. The reconciler is `pn-counter`, or `counter` in strict tables. */
+/** Integer counters. Requires the `pn-counter` reconciler, or `counter` in a strict table. */
 export class Counter extends DataType<number> {
   /** @internal */
   constructor(table: Table<number>) {
     super(table, () => 0);
   }
 
-  /** Adds a number, which may be negative, and returns the sum. */
+  /** Adds `number`, which may be negative, and returns the new value. */
   add(key: Key, number = 1, options?: OperateOptions) {
     return this.operate(key, { add: number }, options);
   }
 
-  /** Makes it this number, in strict tables only. With `min` it never goes below that from now on:
-   * what would take it there fails with `OperationRefused`. */
+  /** Sets the counter (strict tables only). `min` sets a lower bound: later operations that would
+   * go below it throw `OperationRefused`. */
   set(key: Key, number: number, { min, ...options }: OperateOptions & { min?: number } = {}) {
     return this.operate(key, min === undefined ? { set: number } : { set: number, min }, options);
   }
 }
 
-/** Sets of any JSON values, which come sorted. The reconciler is `or-set`. */
+/** Sets of JSON values, returned in sorted order. Requires the `or-set` reconciler. */
 export class OrSet<T = unknown> extends DataType<T[]> {
   /** @internal */
   constructor(table: Table<T[]>) {
     super(table, () => []);
   }
 
-  /** Adds a value, and returns what is in the set. */
+  /** Adds a value and returns the updated set. */
   add(key: Key, value: T, options?: OperateOptions) {
     return this.addAll(key, [value], options);
   }
@@ -88,7 +88,7 @@ export class OrSet<T = unknown> extends DataType<T[]> {
     return this.operate(key, { add_all: values }, options);
   }
 
-  /** Removes a value, and returns what is in the set. */
+  /** Removes a value and returns the updated set. */
   remove(key: Key, value: T, options?: OperateOptions) {
     return this.removeAll(key, [value], options);
   }
@@ -98,20 +98,20 @@ export class OrSet<T = unknown> extends DataType<T[]> {
   }
 }
 
-/** Fields with any JSON values. The reconciler is `lww-map`: of two writes to one field at the same
- * moment the later one counts, and other fields are left alone. */
+/** Maps from field names to JSON values. Requires the `lww-map` reconciler, which resolves
+ * concurrent writes per field by last-write-wins. */
 export class LwwMap<T extends object = Record<string, unknown>> extends DataType<Partial<T>> {
   /** @internal */
   constructor(table: Table<Partial<T>>) {
     super(table, () => ({}));
   }
 
-  /** Sets these fields, and returns all. */
+  /** Sets the given fields and returns the updated map. */
   set(key: Key, fields: Partial<T>, options?: OperateOptions) {
     return this.operate(key, { set: fields }, options);
   }
 
-  /** Removes these fields, and returns all. */
+  /** Removes the given fields and returns the updated map. */
   unset(key: Key, names: readonly (keyof T & string)[], options?: OperateOptions) {
     return this.operate(key, { unset: names }, options);
   }

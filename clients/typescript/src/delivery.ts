@@ -1,29 +1,29 @@
-// Sending a request until its answer is final: carries out a plan.
+// Executes a `RetryPlan` with real requests and timers.
 
 import { Unavailable } from "./errors.js";
-import { exchange, type Fetch, type Loss, type Message } from "./exchange.js";
+import type { RequestKind } from "./hedging.js";
 import { Nodes } from "./nodes.js";
-import type { Kind } from "./patience.js";
-import { Plan, type Step } from "./plan.js";
 import type { Reply } from "./replies.js";
-import type { Place } from "./ring.js";
+import { RetryPlan, type Step } from "./retry.js";
+import type { RoutingKey } from "./ring.js";
+import { type Fetch, type Message, roundTrip, type TransportFailure } from "./transport.js";
 
 export interface Request extends Omit<Message, "headers"> {
   headers?: Record<string, string>;
-  /** What it is about, if that is one item. */
-  place?: Place | undefined;
-  kind?: Kind;
-  /** Milliseconds that a node is asked to wait before it answers. */
+  /** The key to route by, if the request addresses one partition key. */
+  routingKey?: RoutingKey | undefined;
+  kind?: RequestKind;
+  /** The long-poll duration. */
   waitMs?: number;
-  /** Whether it is a write that nobody has sent before: its idempotency key was drawn for it. */
-  isNew?: boolean;
+  /** Whether the idempotency key was generated for this call, so no earlier call has sent it. */
+  hasGeneratedKey?: boolean;
 }
 
 export interface Settings {
   endpoints: readonly string[];
-  /** What every request says. */
+  /** Headers common to all requests. */
   headers: Record<string, string>;
-  /** Milliseconds for one try. */
+  /** Timeout per attempt. */
   timeoutMs: number;
   fetch: Fetch;
 }
@@ -38,59 +38,60 @@ export class Delivery {
     this.#settings = settings;
     this.#nodes = new Nodes(endpoints, (url, timeoutMs, signal) => {
       const message = { method: "GET", path: "/v1/cluster/ring", headers, signal } as const;
-      return exchange(fetch, url, message, timeoutMs);
+      return roundTrip(fetch, url, message, timeoutMs);
     });
   }
 
-  /** Comes to the last answer, whatever its status.
-   * @throws Unavailable if there is none. */
+  /** Returns the final response, of any status.
+   * @throws Unavailable if no node responds. */
   async send(request: Request): Promise<Reply> {
-    const flights = new Flights(this.#settings, request);
+    const requests = new RequestGroup(this.#settings, request);
     try {
-      return await this.#send(request, flights);
+      return await this.#send(request, requests);
     } finally {
-      flights.end();
-      this.#nodes.rest();
+      requests.cancelAll();
+      this.#nodes.onCallEnd();
     }
   }
 
-  async #send(request: Request, flights: Flights): Promise<Reply> {
-    const { waitMs = 0, place, kind = "many", body, method } = request;
+  async #send(request: Request, requests: RequestGroup): Promise<Reply> {
+    const { waitMs = 0, routingKey, kind = "many", body, method } = request;
     const { timeoutMs } = this.#settings;
     const isWrite = method !== "GET";
     const bodyLength = body?.length ?? 0;
-    // A browser may send a request twice by itself, and nodes of 0.2 let no page tell of attempts.
-    const isNew = request.isNew === true && pageOrigin() === undefined;
-    const about = { kind, place, isWrite, isNew, bodyLength, waitMs, timeoutMs };
-    const plan = new Plan(this.#nodes, about);
+    // Omit attempt headers in browsers: a browser may resend a request by itself, and the CORS
+    // policy of version 0.2 nodes does not allow these headers.
+    const hasGeneratedKey = request.hasGeneratedKey === true && pageOrigin() === undefined;
+    const info = { kind, routingKey, isWrite, hasGeneratedKey, bodyLength, waitMs, timeoutMs };
+    const plan = new RetryPlan(this.#nodes, info);
     for (;;) {
-      void this.#nodes.look();
+      void this.#nodes.refresh();
       const step = plan.next();
       if (!step) break;
-      flights.send(step);
-      const landed = await flights.land(step.until - this.#nodes.now());
-      if (landed && plan.take(...landed)) break;
+      requests.send(step);
+      const completed = await requests.nextResult(step.until - this.#nodes.now());
+      if (completed && plan.onResult(...completed)) break;
     }
-    const { answer, losses, isUncertain } = plan;
+    const { response, failures, isUncertain } = plan;
     const idempotencyKey = request.headers?.["idempotency-key"];
-    if (answer) return { ...answer, mayBeStored: isUncertain, idempotencyKey };
-    throw new Unavailable(nobody(losses, isUncertain), isUncertain, idempotencyKey);
+    if (response) return { ...response, mayBeStored: isUncertain, idempotencyKey };
+    throw new Unavailable(unavailableMessage(failures, isUncertain), isUncertain, idempotencyKey);
   }
 }
 
-/** No request takes longer than the call that it is part of, which calls it off. */
-const LONG_MS = 2 ** 31 - 1;
+/** The largest timer delay. Requests need no timeout, because their call cancels them. */
+const NO_TIMEOUT_MS = 2 ** 31 - 1;
 
-/** The requests of a call. */
-class Flights {
+/** The in-flight requests of one call. */
+class RequestGroup {
   readonly #settings: Settings;
   readonly #request: Request;
   readonly #headers: Record<string, string>;
-  readonly #landed: [number, Reply | Loss][] = [];
-  readonly #end = new AbortController();
+  readonly #completed: [number, Reply | TransportFailure][] = [];
+  readonly #controller = new AbortController();
   #count = 0;
   #wake: () => void = () => {};
-  /** What a signal of the caller says. */
+  /** The abort reason from the caller's signal. */
   #error: { reason: unknown } | undefined;
 
   constructor(settings: Settings, request: Request) {
@@ -106,17 +107,17 @@ class Flights {
     this.#wake();
   };
 
-  send({ endpoint, isLook, headers }: Step): void {
+  send({ endpoint, isProbe, headers }: Step): void {
     if (!endpoint || this.#error) return;
     const number = this.#count++;
-    const { signal } = this.#end;
-    const message: Message = isLook
+    const { signal } = this.#controller;
+    const message: Message = isProbe
       ? { method: "GET", path: "/healthz", headers: new Headers(), signal }
       : { ...this.#request, headers: new Headers({ ...this.#headers, ...headers }), signal };
     const { fetch } = this.#settings;
-    exchange(fetch, endpoint.url, message, LONG_MS).then(
-      (said) => {
-        this.#landed.push([number, said]);
+    roundTrip(fetch, endpoint.url, message, NO_TIMEOUT_MS).then(
+      (result) => {
+        this.#completed.push([number, result]);
         this.#wake();
       },
       (reason: unknown) => {
@@ -126,13 +127,13 @@ class Flights {
     );
   }
 
-  /** Waits so long for the first of them that comes to anything. */
-  async land(ms: number): Promise<[number, Reply | Loss] | undefined> {
-    if (this.#landed.length === 0 && !this.#error) {
+  /** Waits for any request to complete. Returns undefined after `ms` milliseconds. */
+  async nextResult(ms: number): Promise<[number, Reply | TransportFailure] | undefined> {
+    if (this.#completed.length === 0 && !this.#error) {
       let timer: ReturnType<typeof setTimeout> | undefined;
       await new Promise<void>((resolve) => {
         this.#wake = resolve;
-        // Where a program was busy for long, its timers go off before it reads what has arrived.
+        // After an event loop stall, timers fire before pending I/O. Yield once to process the I/O.
         const readFirst = () => {
           timer = setTimeout(resolve);
         };
@@ -141,13 +142,13 @@ class Flights {
       clearTimeout(timer);
     }
     if (this.#error) throw this.#error.reason;
-    return this.#landed.shift();
+    return this.#completed.shift();
   }
 
-  /** Calls off what is still under way. */
-  end(): void {
+  /** Cancels all in-flight requests. */
+  cancelAll(): void {
     this.#request.signal?.removeEventListener("abort", this.#stop);
-    this.#end.abort();
+    this.#controller.abort();
   }
 }
 
@@ -166,25 +167,25 @@ export function pause(ms: number, signal?: AbortSignal): Promise<void> {
   });
 }
 
-/** The site of the page, in browsers. */
+/** Returns the page's origin, or undefined outside browsers. */
 function pageOrigin(): string | undefined {
   const { location } = globalThis as { location?: { origin?: string } };
   return location?.origin || undefined;
 }
 
-function nobody(losses: ReadonlyMap<string, string>, isUncertain: boolean): string {
-  const tried = [...losses].map(([endpoint, reason]) => `${endpoint}: ${reason}`).join("; ");
-  return `no node answered (${tried}); ${advice(tried, isUncertain)}`;
+function unavailableMessage(failures: ReadonlyMap<string, string>, isUncertain: boolean): string {
+  const tried = [...failures].map(([endpoint, reason]) => `${endpoint}: ${reason}`).join("; ");
+  return `no node responded (${tried}); ${advice(tried, isUncertain)}`;
 }
 
 function advice(tried: string, isUncertain: boolean): string {
   if (/certificate/i.test(tried)) {
-    return "if the nodes' authority is your own, start Node.js with NODE_EXTRA_CA_CERTS=authority.pem";
+    return "if the cluster uses a private CA, start Node.js with NODE_EXTRA_CA_CERTS=authority.pem";
   }
   const origin = pageOrigin();
-  // Browsers do not tell a node that is down from one that does not know the page's site.
-  const site = origin ? `; and is ${origin} under \`origins\` in the nodes' config?` : "";
+  // In browsers, a CORS rejection is indistinguishable from an unreachable node.
+  const corsHint = origin ? `; also check that \`origins\` in the node config lists ${origin}` : "";
   return isUncertain
-    ? `the write may be stored all the same, so read before you write again${site}`
-    : `start a node with \`kinfold dev\`, or give the client the endpoint of one that runs${site}`;
+    ? `the write may have been stored, so read before you write again${corsHint}`
+    : `check the endpoints, or start a node with \`kinfold dev\`${corsHint}`;
 }

@@ -1,94 +1,95 @@
-// What can go wrong, and what to do about it.
+// Error types.
 
 import type { Item } from "./items.js";
 
-/** Anything that kinfold, or the way to it, has to say. */
+/** Base class of kinfold errors. */
 export class KinfoldError extends Error {
   override name = "KinfoldError";
 }
 
-/** An item has several versions, and nobody folded them. */
+/** An item has unmerged siblings. */
 export class Conflict extends KinfoldError {
   override name = "Conflict";
 
   constructor(
     message: string,
-    /** The values that there are. */
+    /** The sibling values. */
     readonly versions: readonly unknown[],
   ) {
     super(message);
   }
 }
 
-/** No node answered. */
+/** No node responded. */
 export class Unavailable extends KinfoldError {
   override name = "Unavailable";
 
   constructor(
     message: string,
-    /** Whether a write may be stored all the same: read before you write again. */
+    /** Whether the write may have been stored despite the error. If so, read before rewriting. */
     readonly mayBeStored: boolean,
-    /** That of the write. */
+    /** The idempotency key of the failed write. */
     readonly idempotencyKey?: string,
   ) {
     super(message);
   }
 }
 
-/** A node answered, and the answer is no. */
+/** The server rejected the request. */
 export class Refused extends KinfoldError {
   override name = "Refused";
 
   constructor(
     /** The HTTP status. */
     readonly status: number,
-    /** Stable, for programs; empty if the answer came from no node. */
+    /** Stable, machine-readable error code. Empty if the response did not come from a node. */
     readonly code: string,
-    /** For people. */
+    /** Human-readable description of the error. */
     readonly detail: string,
-    /** Whether a write may be stored all the same: read before you write again. */
+    /** Whether the write may have been stored despite the error. If so, read before rewriting. */
     readonly mayBeStored: boolean,
-    /** The table that the call was about, if it was one. */
+    /** The table that the request addressed, if any. */
     readonly table?: string,
-    /** That of the write. */
+    /** The idempotency key of the failed write. */
     readonly idempotencyKey?: string,
   ) {
-    const about = [code, table && `table "${table}"`].filter(Boolean).join(", ");
-    super(about ? `${detail} (${about})` : detail);
+    const details = [code, table && `table "${table}"`].filter(Boolean).join(", ");
+    super(details ? `${detail} (${details})` : detail);
   }
 }
 
-/** The item of a strict table is not as the write wants it, and nothing was changed. */
+/** The precondition of a write to a strict table failed. Nothing was changed. */
 export class PreconditionFailed extends Refused {
   override name = "PreconditionFailed";
-  /** The entity tag of the item as it is; empty if there is none. */
+  /** The item's current ETag, or empty if the item does not exist. */
   etag = "";
-  /** Likewise. */
+  /** The item's current version, if the item exists. */
   version: number | undefined;
-  /** The item as it is, if the answer has it. Else `get` it. */
+  /** The current item, if the response included it. Otherwise use `get`. */
   item: Item<unknown> | undefined;
 }
 
-/** The present state of the item forbids the operation, and nothing was changed. */
+/** The item's current state does not allow the operation. Nothing was changed. */
 export class OperationRefused extends Refused {
   override name = "OperationRefused";
 }
 
-/** The write was first sent too long ago for its outcome to be known, and nothing was done now: read
- * the item. */
+/** The retry arrived after the deduplication window and was not applied. Read the item to learn
+ * whether the original write succeeded. */
 export class OutcomeForgotten extends Refused {
   override name = "OutcomeForgotten";
 }
 
-/** Nobody can say whether the write was done, after all attempts: no node answered, or none heard from
- * enough others. To find out, make the same call with this `idempotencyKey`: it is still one write.
+/** The write may or may not have been applied: no node responded, or none reached a quorum. To
+ * learn the outcome, repeat the call with this `idempotencyKey`. The retry is deduplicated.
  *
- * For `instanceof`: such an error is a `Refused` if there was an answer, and else an `Unavailable`. */
+ * Use this class with `instanceof`. The actual error is a `Refused` if there was a response, and an
+ * `Unavailable` otherwise. */
 export abstract class OutcomeUnknown extends KinfoldError {
   abstract readonly idempotencyKey?: string;
 
   static override [Symbol.hasInstance](error: unknown): boolean {
-    const isPassing = error instanceof Refused && error.status >= 429;
-    return (isPassing || error instanceof Unavailable) && error.mayBeStored;
+    const isRetryable = error instanceof Refused && error.status >= 429;
+    return (isRetryable || error instanceof Unavailable) && error.mayBeStored;
   }
 }

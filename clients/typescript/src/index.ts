@@ -1,4 +1,4 @@
-// A client of kinfold, for Node.js, browsers and Deno.
+// The kinfold client for Node.js, browsers and Deno.
 
 export type { Answer, Answers, Ask } from "./batch.js";
 export type { ChangesOptions } from "./changes.js";

@@ -1,152 +1,153 @@
-// Items, as reads, lists and changes show them.
+// Result types of reads, scans and the change feed, and their parsers.
 
 import { fromBase64, toText } from "./bytes.js";
 import { Conflict } from "./errors.js";
 import { elements, members } from "./json.js";
 import type { Key, KeyPart } from "./keys.js";
-import { isAbsent, jsonOf, type Reply, refusal } from "./replies.js";
+import { errorFromReply, isAbsent, jsonBody, type Reply } from "./replies.js";
 import { decode, isJson } from "./values.js";
 
-/** The bytes of a version, or their text, and what they are. */
-interface Stored {
+/** The undecoded body and content type of one sibling. */
+interface RawSibling {
   body: string | Uint8Array;
   contentType: string;
 }
 
-/** What is said of an item besides its values. */
-interface About {
+/** The attributes of an item other than its values. */
+interface ItemMetadata {
   context: string;
-  /** A point in time, as the node wrote it. */
-  end: string | undefined;
+  /** The expiry timestamp, exactly as the server formatted it. */
+  rawExpiry: string | undefined;
   etag: string;
   version: number | undefined;
-  /** Why the table's reconciler did not fold the versions. */
+  /** The reason why the reconciler failed to merge the siblings, if any. */
   reason: string;
 }
 
-/** What there is of an item. */
+/** The result of reading an item, which may not exist. */
 export class Item<T> {
-  /** Its values: none if it is absent, and several if they were written at the same time and
-   * nobody folded them. A deletion among them does not count: it had not seen the others. */
+  /** The sibling values: none if the item is absent, several after unmerged concurrent writes.
+   * Tombstones are omitted, because a delete loses to concurrent writes. */
   readonly versions: readonly T[];
-  /** What this read has seen: a write with it replaces that, and nothing else. */
+  /** The causal context. A write that passes it replaces exactly the siblings read here. */
   readonly context: string;
-  /** When it ends, if it does. */
+  /** The expiry time, if the item has one. */
   readonly expires: Date | undefined;
-  /** The same as the node wrote it, to the microsecond.
+  /** The expiry timestamp as the server formatted it, with microsecond precision.
    * @internal */
-  readonly end: string | undefined;
-  /** Another one means another state. */
+  readonly rawExpiry: string | undefined;
+  /** The ETag, which identifies the item's state. */
   readonly etag: string;
-  /** Only in strict tables: it rises with every change, also after the item was deleted. */
+  /** The item version (strict tables only). Increases with every write, even across deletes. */
   readonly version: number | undefined;
-  /** Of the value; empty unless there is exactly one. */
+  /** The value's content type. Empty unless the item has exactly one sibling. */
   readonly contentType: string;
-  readonly #stored: readonly Stored[];
+  readonly #siblings: readonly RawSibling[];
   readonly #reason: string;
 
   /** @internal */
-  constructor(stored: readonly Stored[], about: About) {
-    // Whoever names a table's type says what is in it.
-    this.versions = stored.map(({ body, contentType }) => decode(body, contentType) as T);
-    this.context = about.context;
-    this.end = about.end;
-    this.expires = moment(about.end);
-    this.etag = about.etag;
-    this.version = about.version;
-    this.contentType = (stored.length === 1 && stored[0]?.contentType) || "";
-    this.#stored = stored;
-    this.#reason = about.reason;
+  constructor(siblings: readonly RawSibling[], metadata: ItemMetadata) {
+    // The caller chooses `T`; it is not checked at run time.
+    this.versions = siblings.map(({ body, contentType }) => decode(body, contentType) as T);
+    this.context = metadata.context;
+    this.rawExpiry = metadata.rawExpiry;
+    this.expires = parseTimestamp(metadata.rawExpiry);
+    this.etag = metadata.etag;
+    this.version = metadata.version;
+    this.contentType = (siblings.length === 1 && siblings[0]?.contentType) || "";
+    this.#siblings = siblings;
+    this.#reason = metadata.reason;
   }
 
   get exists(): boolean {
     return this.versions.length > 0;
   }
 
-  /** The value; undefined if there is none.
-   * @throws Conflict if there are several. */
+  /** The value, or undefined if the item is absent.
+   * @throws Conflict if the item has unmerged siblings. */
   get value(): T | undefined {
-    this.#refuseSeveral();
+    this.#throwIfConflict();
     return this.versions[0];
   }
 
-  /** The value as it was written. JavaScript rounds numbers beyond 2^53; here they are whole.
-   * @throws Conflict if there are several. */
+  /** The undecoded value, which preserves numbers beyond 2^53 that JavaScript would round.
+   * @throws Conflict if the item has unmerged siblings. */
   get text(): string | undefined {
-    this.#refuseSeveral();
-    return this.#stored[0] && toText(this.#stored[0].body);
+    this.#throwIfConflict();
+    return this.#siblings[0] && toText(this.#siblings[0].body);
   }
 
-  #refuseSeveral() {
+  #throwIfConflict() {
     if (this.versions.length < 2) return;
-    const why = this.#reason && ` (${this.#reason})`;
+    const reason = this.#reason && ` (${this.#reason})`;
     throw new Conflict(
-      `the item has ${this.versions.length} versions that nobody folded${why}: pass \`fold\` to ` +
-        "update(), or write what `versions` come to, with this item's `context`",
+      `the item has ${this.versions.length} unmerged siblings${reason}: pass \`fold\` to ` +
+        "update(), or merge `versions` and write the result with the item's `context`",
       this.versions,
     );
   }
 }
 
-/** An item of a list. */
+/** An item returned by a scan or range query. */
 export class Entry<T> extends Item<T> {
-  /** Text, or bytes that are no UTF-8. */
+  /** A string, or bytes if the key is not valid UTF-8. */
   readonly partitionKey: KeyPart;
   /** Undefined in tables without sort keys. */
   readonly sortKey: KeyPart | undefined;
   readonly writtenAt: Date | undefined;
 
   /** @internal */
-  constructor(said: Said) {
-    super(said.stored(), said.about());
-    this.partitionKey = said.bytes("partition_key") ?? "";
-    this.sortKey = said.bytes("sort_key");
-    this.writtenAt = moment(said.text("written_at"));
+  constructor(parsed: JsonItem) {
+    super(parsed.siblings(), parsed.metadata());
+    this.partitionKey = parsed.bytes("partition_key") ?? "";
+    this.sortKey = parsed.bytes("sort_key");
+    this.writtenAt = parseTimestamp(parsed.text("written_at"));
   }
 
-  /** The key, as calls take it. */
+  /** The item key, in the form that table methods accept. */
   get key(): Key {
     return this.sortKey === undefined ? this.partitionKey : [this.partitionKey, this.sortKey];
   }
 }
 
-/** An item that changed, as it is now. */
+/** A change feed entry, which holds the item's current state. */
 export class Change<T> extends Entry<T> {
   readonly deleted: boolean;
-  /** Whether it is gone because its time was over. */
+  /** Whether the item was removed because it expired. */
   readonly expired: boolean;
-  /** Where to go on. Keep it when this change is dealt with; a few may then come again. */
+  /** The position to resume from. Save it after processing this change. Some changes may be
+   * redelivered after resuming. */
   readonly cursor: string;
 
   /** @internal */
-  constructor(said: Said, cursor: string) {
-    super(said);
-    this.deleted = said.is("deleted");
-    this.expired = said.is("expired");
+  constructor(parsed: JsonItem, cursor: string) {
+    super(parsed);
+    this.deleted = parsed.flag("deleted");
+    this.expired = parsed.flag("expired");
     this.cursor = cursor;
   }
 }
 
-/** An item that lists, changes and batches write in JSON. Its values stay as they were written. */
-export class Said {
+/** An item in a scan, change feed or batch response. Preserves the raw JSON of its values. */
+export class JsonItem {
   readonly #members: Map<string, string>;
 
   constructor(json: string) {
     this.#members = members(json);
   }
 
-  /** What a member says, if it is there and not null. */
+  /** Parses a member. Returns undefined if it is missing or null. */
   #read(name: string): unknown {
     const text = this.#members.get(name);
     return text === undefined ? undefined : (JSON.parse(text) ?? undefined);
   }
 
   text(name: string): string | undefined {
-    const said = this.#read(name);
-    return typeof said === "string" ? said : undefined;
+    const parsed = this.#read(name);
+    return typeof parsed === "string" ? parsed : undefined;
   }
 
-  is(name: string): boolean {
+  flag(name: string): boolean {
     return this.#read(name) === true;
   }
 
@@ -155,10 +156,10 @@ export class Said {
     return base64 === undefined ? this.text(name) : fromBase64(base64);
   }
 
-  stored(): Stored[] {
+  siblings(): RawSibling[] {
     const conflict = this.#members.get("conflict");
     if (conflict !== undefined) {
-      return elements(conflict).flatMap((version) => new Said(version).stored());
+      return elements(conflict).flatMap((version) => new JsonItem(version).siblings());
     }
     const contentType = this.text("content_type") ?? "";
     const json = this.#members.get("value");
@@ -167,10 +168,10 @@ export class Said {
     return body === undefined ? [] : [{ body, contentType }];
   }
 
-  about(): About {
+  metadata(): ItemMetadata {
     return {
       context: this.text("context") ?? "",
-      end: this.text("expires"),
+      rawExpiry: this.text("expires"),
       etag: this.text("etag") ?? "",
       version: this.#read("version") as number | undefined,
       reason: this.text("reason") ?? "",
@@ -178,43 +179,43 @@ export class Said {
   }
 }
 
-/** What an answer to a GET or to an operation means. */
-export function itemOf<T>(reply: Reply, table: string): Item<T> {
+/** Parses the response to a GET or an operation. */
+export function parseItem<T>(reply: Reply, table: string): Item<T> {
   const { status, headers, body } = reply;
   const header = (name: string) => headers.get(name) ?? "";
-  let stored: Stored[] = [];
+  let siblings: RawSibling[] = [];
   if (status === 200) {
-    stored = [{ body, contentType: header("content-type") }];
+    siblings = [{ body, contentType: header("content-type") }];
   } else if (status === 300) {
-    stored = siblings(toText(body));
-  } else if (!isAbsent(status, jsonOf(reply))) {
-    throw refusal(reply, table);
+    siblings = parseSiblings(toText(body));
+  } else if (!isAbsent(status, jsonBody(reply))) {
+    throw errorFromReply(reply, table);
   }
-  return new Item(stored, {
+  return new Item(siblings, {
     context: header("kinfold-context"),
-    end: headers.get("kinfold-expires") ?? undefined,
+    rawExpiry: headers.get("kinfold-expires") ?? undefined,
     etag: header("etag"),
-    version: versionOf(headers),
+    version: parseVersion(headers),
     reason: header("kinfold-reconcile-error"),
   });
 }
 
-/** The version of a strict table's item. */
-export function versionOf(headers: Headers): number | undefined {
+/** Returns the item version, or undefined if the response has none. */
+export function parseVersion(headers: Headers): number | undefined {
   const version = headers.get("kinfold-version");
   return version === null ? undefined : Number(version);
 }
 
-/** The versions that an answer with status 300 lists. One without a value is a deletion. */
-function siblings(json: string): Stored[] {
-  const said = JSON.parse(json) as {
+/** Parses the siblings of a 300 response, skipping tombstones. */
+function parseSiblings(json: string): RawSibling[] {
+  const parsed = JSON.parse(json) as {
     siblings: { value: string | null; content_type: string }[];
   };
-  return said.siblings.flatMap(({ value, content_type }) =>
+  return parsed.siblings.flatMap(({ value, content_type }) =>
     value === null ? [] : [{ body: fromBase64(value), contentType: content_type }],
   );
 }
 
-function moment(text: string | undefined): Date | undefined {
+function parseTimestamp(text: string | undefined): Date | undefined {
   return text ? new Date(text) : undefined;
 }

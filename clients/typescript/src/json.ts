@@ -1,45 +1,45 @@
-// JSON taken apart without reading its values, so that numbers keep all their digits.
+// Splits JSON without parsing its values, so that numbers keep their precision.
 
 const SPACE = /[\s,:]*/y;
 const PRIMITIVE = /[^\s,:{}[\]]*/y;
 
-// A loop over numbers is several times as fast as one over characters.
+// Comparing character codes is several times faster than comparing strings.
 const [QUOTE, BACKSLASH, BRACE, BRACKET, BRACE_END, BRACKET_END] = [34, 92, 123, 91, 125, 93];
 
-/** The text of each element of a JSON array, which is valid. */
+/** Returns the source text of each element. The input must be a valid JSON array. */
 export function elements(array: string): string[] {
   return [...parts(array)];
 }
 
-/** The text of each member of a JSON object, which is valid. */
+/** Returns the source text of each member. The input must be a valid JSON object. */
 export function members(object: string): Map<string, string> {
-  const found = new Map<string, string>();
+  const byName = new Map<string, string>();
   let name: string | undefined;
   for (const part of parts(object)) {
     if (name === undefined) {
       name = JSON.parse(part) as string;
     } else {
-      found.set(name, part);
+      byName.set(name, part);
       name = undefined;
     }
   }
-  return found;
+  return byName;
 }
 
-/** What is one level deep. */
+/** Yields the top-level keys and values of an array or object. */
 function* parts(text: string): Generator<string> {
-  let at = text.search(/[{[]/) + 1;
+  let index = text.search(/[{[]/) + 1;
   for (;;) {
-    SPACE.lastIndex = at;
-    at += SPACE.exec(text)?.[0].length ?? 0;
-    const end = endOf(text, at);
-    if (end === at) return;
-    yield text.slice(at, end);
-    at = end;
+    SPACE.lastIndex = index;
+    index += SPACE.exec(text)?.[0].length ?? 0;
+    const end = endOf(text, index);
+    if (end === index) return;
+    yield text.slice(index, end);
+    index = end;
   }
 }
 
-/** Where the value ends that begins here; here, if there is none. */
+/** Returns the end offset of the value at `start`, or `start` if there is no value. */
 function endOf(text: string, start: number): number {
   const first = text.charCodeAt(start);
   if (first === QUOTE) return endOfString(text, start);
@@ -48,11 +48,11 @@ function endOf(text: string, start: number): number {
     return start + (PRIMITIVE.exec(text)?.[0].length ?? 0);
   }
   let depth = 0;
-  for (let at = start; at < text.length; at++) {
-    const code = text.charCodeAt(at);
-    if (code === QUOTE) at = endOfString(text, at) - 1;
+  for (let index = start; index < text.length; index++) {
+    const code = text.charCodeAt(index);
+    if (code === QUOTE) index = endOfString(text, index) - 1;
     else if (code === BRACE || code === BRACKET) depth++;
-    else if ((code === BRACE_END || code === BRACKET_END) && --depth === 0) return at + 1;
+    else if ((code === BRACE_END || code === BRACKET_END) && --depth === 0) return index + 1;
   }
   return text.length;
 }
@@ -66,8 +66,8 @@ function endOfString(text: string, start: number): number {
   return quote + 1;
 }
 
-function isEscaped(text: string, at: number): boolean {
-  let first = at;
+function isEscaped(text: string, index: number): boolean {
+  let first = index;
   while (text.charCodeAt(first - 1) === BACKSLASH) first--;
-  return (at - first) % 2 === 1;
+  return (index - first) % 2 === 1;
 }

@@ -1,8 +1,8 @@
-// Keys, and the paths of their items.
+// Item keys and their encoding in URLs.
 
 import { KinfoldError } from "./errors.js";
 
-/** Text, or any bytes. */
+/** A partition key or sort key: a string or arbitrary bytes. */
 export type KeyPart = string | Uint8Array;
 /** The key of an item; in tables with sort keys `[partition key, sort key]`. */
 export type Key = KeyPart | readonly [KeyPart, KeyPart];
@@ -18,7 +18,9 @@ export function sortKey(key: Key): KeyPart | undefined {
 function isPair(key: Key): key is readonly [KeyPart, KeyPart] {
   if (!Array.isArray(key)) return false;
   if (key.length !== 2) {
-    throw new TypeError(`a key is text or bytes, or [partition key, sort key], not ${show(key)}`);
+    throw new TypeError(
+      `a key must be text or bytes, or [partition key, sort key]; got ${show(key)}`,
+    );
   }
   return true;
 }
@@ -33,13 +35,13 @@ export function itemPath(table: string, key: Key): string {
   return sort === undefined ? path : `${path}/${segment(sort)}`;
 }
 
-/** A part of a path. */
+/** Encodes a path segment. Throws for `.` and `..`, which fetch would normalize away. */
 function segment(part: KeyPart): string {
   const encoded = quote(part);
   if (encoded === "." || encoded === "..") {
     throw new KinfoldError(
-      `"${encoded}" cannot be asked for: fetch takes it for the way up, even percent-encoded. ` +
-        "Choose other keys, or reach this one with client.batch()",
+      `cannot request "${encoded}": fetch removes dot segments, even if percent-encoded. ` +
+        "Use another key, or access this one with client.batch()",
     );
   }
   return encoded;
@@ -56,22 +58,24 @@ export function quote(part: KeyPart): string {
     }).join("");
   }
   if (typeof part !== "string") {
-    throw new TypeError(`a key is text or bytes, not ${show(part)}: make it text with String(…)`);
+    throw new TypeError(
+      `a key must be text or bytes, got ${show(part)}: convert it with String(…)`,
+    );
   }
   try {
     return encodeURIComponent(part);
   } catch {
-    throw new KinfoldError(`${show(part)} is no Unicode text: it has half a surrogate pair`);
+    throw new KinfoldError(`invalid Unicode in ${show(part)}: unpaired surrogate`);
   }
 }
 
-/** The parameters that are there, as a query. */
+/** Builds a query string, omitting undefined parameters. */
 export function query(parameters: Record<string, KeyPart | number | boolean | undefined>): string {
-  const said = Object.entries(parameters).flatMap(([name, value]) => {
+  const pairs = Object.entries(parameters).flatMap(([name, value]) => {
     if (value === undefined) return [];
     return `${name}=${quote(value instanceof Uint8Array ? value : String(value))}`;
   });
-  return said.length === 0 ? "" : `?${said.join("&")}`;
+  return pairs.length === 0 ? "" : `?${pairs.join("&")}`;
 }
 
 function show(key: unknown): string {

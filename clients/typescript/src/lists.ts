@@ -1,29 +1,29 @@
-// Lists of items, page by page.
+// Table scans and range queries.
 
 import { toText } from "./bytes.js";
 import type { Delivery, Request } from "./delivery.js";
 import { KinfoldError, Refused } from "./errors.js";
-import { Entry, Said } from "./items.js";
+import { Entry, JsonItem } from "./items.js";
 import { elements, members } from "./json.js";
 import { itemPath, type KeyPart, query, tablePath } from "./keys.js";
 import type { ReadOptions } from "./options.js";
-import { jsonOf, refusal } from "./replies.js";
+import { errorFromReply, jsonBody } from "./replies.js";
 
-/** Items on the first page where nothing is said: many callers want no more. */
-const FIRST_PAGE = 100;
-/** Items on the pages after it, which is the most that a node gives. */
-const PAGE = 1_000;
+/** Default size of the first page. It is small because many callers stop early. */
+const FIRST_PAGE_SIZE = 100;
+/** Default size of later pages. This is the server's maximum. */
+const MAX_PAGE_SIZE = 1_000;
 
 export interface ListOptions extends ReadOptions {
-  /** Only sort keys that begin like this. */
+  /** Returns only sort keys with this prefix. */
   prefix?: KeyPart | undefined;
-  /** Only from this sort key on. */
+  /** Inclusive lower bound of the sort key. */
   start?: KeyPart | undefined;
-  /** Only before this sort key. */
+  /** Exclusive upper bound of the sort key. */
   end?: KeyPart | undefined;
-  /** Begins at the other end. */
+  /** Returns items in descending order. */
   reverse?: boolean | undefined;
-  /** How many items are asked for at once, up to 1,000. */
+  /** Items per request, up to 1,000. */
   page?: number | undefined;
 }
 
@@ -33,17 +33,17 @@ export async function* list<T>(
   partition: KeyPart | undefined,
   { page, ...options }: ListOptions,
 ): AsyncGenerator<Entry<T>, void, undefined> {
-  let limit = page ?? FIRST_PAGE;
+  let limit = page ?? FIRST_PAGE_SIZE;
   let cursor: string | undefined;
   do {
-    const told = await listPage<T>(delivery, table, partition, options, limit, cursor);
-    yield* told.entries;
-    cursor = told.cursor;
-    limit = page ?? PAGE;
+    const result = await listPage<T>(delivery, table, partition, options, limit, cursor);
+    yield* result.entries;
+    cursor = result.cursor;
+    limit = page ?? MAX_PAGE_SIZE;
   } while (cursor !== undefined);
 }
 
-/** So many items of a list from a cursor on, and where it goes on, if it does. */
+/** Fetches up to `limit` items from `cursor`. The returned cursor is undefined at the end. */
 export async function listPage<T>(
   delivery: Delivery,
   table: string,
@@ -53,21 +53,25 @@ export async function listPage<T>(
   cursor: string | undefined,
 ): Promise<{ entries: Entry<T>[]; cursor: string | undefined }> {
   const path = partition === undefined ? `${tablePath(table)}/items` : itemPath(table, partition);
-  const place = partition === undefined ? undefined : ([table, partition] as const);
-  const asked = path + query({ ...parameters, limit, cursor });
-  const request = { method: "GET", path: asked, place, signal } as const;
-  const told = await readPage(delivery, table, request).catch((error: unknown) => {
-    throw explained(error, table);
+  const routingKey = partition === undefined ? undefined : ([table, partition] as const);
+  const pathWithQuery = path + query({ ...parameters, limit, cursor });
+  const request = { method: "GET", path: pathWithQuery, routingKey, signal } as const;
+  const result = await readPage(delivery, table, request).catch((error: unknown) => {
+    throw withSortKeyHint(error, table);
   });
-  return { entries: told.items.map((item) => new Entry<T>(new Said(item))), cursor: told.cursor };
+  return {
+    entries: result.items.map((item) => new Entry<T>(new JsonItem(item))),
+    cursor: result.cursor,
+  };
 }
 
-/** A table without sort keys takes the path for that of an item, which has no pages. */
-function explained(error: unknown, table: string): unknown {
+/** Explains the error of a range query on a table without sort keys, which the server treats as a
+ * single-item read. */
+function withSortKeyHint(error: unknown, table: string): unknown {
   const isItem = error instanceof Refused && error.detail.includes('"limit" is not known');
   return isItem
     ? new KinfoldError(
-        `"${table}" has no sort keys, so this is one item: use get(), or list() for all of them`,
+        `"${table}" has no sort keys: use get() for one item, or list() to scan the table`,
       )
     : error;
 }
@@ -75,14 +79,14 @@ function explained(error: unknown, table: string): unknown {
 export interface Page {
   /** The JSON of each item. */
   items: string[];
-  /** Where the next page begins, if there is one. */
+  /** Cursor of the next page, if there is one. */
   cursor: string | undefined;
 }
 
 export async function readPage(delivery: Delivery, table: string, request: Request): Promise<Page> {
   const reply = await delivery.send(request);
-  if (reply.status !== 200 || !("cursor" in jsonOf(reply))) throw refusal(reply, table);
-  const told = members(toText(reply.body));
-  const cursor = JSON.parse(told.get("cursor") ?? "null") as string | null;
-  return { items: elements(told.get("items") ?? "[]"), cursor: cursor ?? undefined };
+  if (reply.status !== 200 || !("cursor" in jsonBody(reply))) throw errorFromReply(reply, table);
+  const result = members(toText(reply.body));
+  const cursor = JSON.parse(result.get("cursor") ?? "null") as string | null;
+  return { items: elements(result.get("items") ?? "[]"), cursor: cursor ?? undefined };
 }

@@ -1,217 +1,223 @@
-// Which endpoint to ask.
+// Endpoint selection and health tracking.
 //
-// An item is asked of the first of its owners that is among the endpoints. Which node an endpoint
-// is, and who owns what, scouts find out beside the calls: they read `/v1/cluster/ring` now and
-// then, and more often while an endpoint does not answer, so that no call has to try whether it is
-// back. Where they learn nothing, as behind a load balancer, any endpoint will do: nodes forward.
+// A request goes to the item's first primary among the configured endpoints. A background refresh
+// reads `/v1/cluster/ring` to learn the ring and each endpoint's node name. It runs more often
+// while an endpoint is down, so that calls need not probe for recovery. Without ring information,
+// such as behind a load balancer, any endpoint works because nodes forward requests.
 
 import { toText } from "./bytes.js";
 import { ClusterTime } from "./clustertime.js";
-import type { Loss } from "./exchange.js";
-import { type Kind, Reserve, Usual } from "./patience.js";
+import { HedgeBudget, LatencyEstimator, type RequestKind } from "./hedging.js";
 import type { Reply } from "./replies.js";
-import { ownersOf, type Place, type Ring, toRing } from "./ring.js";
-import { Thaw } from "./thaw.js";
+import { primariesOf, type Ring, type RoutingKey, toRing } from "./ring.js";
+import { SuspendDetector } from "./suspend.js";
+import type { TransportFailure } from "./transport.js";
 
-/** Milliseconds between scouts while all is well. Owners change when nodes join or leave, which is
- * rare, and one who asks the wrong node loses no more than a forward. */
-export const SCOUT_EVERY_MS = 60_000;
-/** Milliseconds between scouts while an endpoint does not answer: it should be used soon after it
- * is back, and a small request a second costs nothing. */
-export const SCOUT_AGAIN_MS = 1_000;
-/** Milliseconds until a scout gives up on an endpoint: a live node takes a few. */
-export const SCOUT_TIMEOUT_MS = 3_000;
-/** Milliseconds after a call for which scouts stay out if no other call follows: enough for a live
- * node, and a program that is done does not wait for one that hangs. */
-export const SCOUT_IDLE_MS = 100;
+/** Interval between ring refreshes while all endpoints are healthy. Membership rarely changes, and
+ * a stale ring costs only one forwarding hop. */
+export const REFRESH_INTERVAL_MS = 60_000;
+/** Interval between ring refreshes while an endpoint is down, to detect its recovery quickly. */
+export const REFRESH_RETRY_INTERVAL_MS = 1_000;
+/** Timeout of a ring request. A healthy node responds in a few milliseconds. */
+export const REFRESH_TIMEOUT_MS = 3_000;
+/** How long ring requests may continue after the last call. Enough for a healthy node, without
+ * letting a hung node delay process exit. */
+export const REFRESH_GRACE_MS = 100;
 
-/** Milliseconds for which an endpoint is not told which attempt of a write this is, once it has said
- * that it does not know such headers: nodes of 0.2 write each into their log. */
-const OLD_FOR_MS = 60_000;
+/** How long attempt headers are omitted after an endpoint reports them as unknown. Version 0.2
+ * nodes log every request that has them. */
+const LEGACY_NODE_TTL_MS = 60_000;
 
-/** Asks an endpoint for its ring. Fails if it is called off. */
-export type Scout = (url: string, timeoutMs: number, signal: AbortSignal) => Promise<Reply | Loss>;
+/** Fetches the ring from an endpoint. Rejects if aborted. */
+export type RingFetcher = (
+  url: string,
+  timeoutMs: number,
+  signal: AbortSignal,
+) => Promise<Reply | TransportFailure>;
 
 export interface Endpoint {
   readonly url: string;
-  /** The name of its node, if it is known. */
+  /** The name of the node at this endpoint, if known. */
   node: string | undefined;
-  /** Whether it may know the ring: not one that said no. */
-  mayKnow: boolean;
-  /** It is asked last until it answers again. */
+  /** False once the endpoint has responded to a ring request without a ring. */
+  mayServeRing: boolean;
+  /** When the endpoint stopped responding. While this is set, the endpoint is tried last. */
   silentSince: number | undefined;
-  /** When it last answered. */
-  heard: number;
-  /** Until when it need not be told which attempt of a write this is. */
-  oldUntil: number;
-  /** What its answers usually take. */
-  readonly usual: Readonly<Record<Kind, Usual>>;
+  /** Monotonic time of the last response. */
+  lastResponseAt: number;
+  /** Attempt headers are omitted until this time. */
+  legacyUntil: number;
+  /** Latency estimates by request kind. */
+  readonly latency: Readonly<Record<RequestKind, LatencyEstimator>>;
 }
 
 export class Nodes {
   readonly endpoints: readonly Endpoint[];
-  readonly #scout: Scout;
+  readonly #fetchRing: RingFetcher;
   readonly #clock: () => number;
   #ring: Ring | undefined;
-  /** What second requests are paid from. */
-  readonly reserve = new Reserve();
-  readonly thaw: Thaw;
+  /** A token bucket that limits hedged requests. */
+  readonly hedgeBudget = new HedgeBudget();
+  readonly suspendDetector: SuspendDetector;
   readonly #time: ClusterTime;
-  #heard = Number.NEGATIVE_INFINITY;
-  #turn = 0;
-  #nextScout = 0;
+  #lastResponseAt = Number.NEGATIVE_INFINITY;
+  #roundRobin = 0;
+  #nextRefresh = 0;
   #nextRing = 0;
-  /** How many scouts are out, and what calls them off. */
-  #out = 0;
-  #return = new AbortController();
-  #idle: ReturnType<typeof setTimeout> | undefined;
+  /** The number of pending ring requests, and the controller that aborts them. */
+  #refreshesInFlight = 0;
+  #refreshController = new AbortController();
+  #idleTimer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(
     urls: readonly string[],
-    scout: Scout,
+    fetchRing: RingFetcher,
     clock = () => performance.now(),
-    thaw = new Thaw(),
+    suspendDetector = new SuspendDetector(),
     wall = () => Date.now(),
   ) {
     this.endpoints = urls.map((url) => ({
       url,
       node: undefined,
-      mayKnow: true,
+      mayServeRing: true,
       silentSince: undefined,
-      heard: Number.NEGATIVE_INFINITY,
-      oldUntil: Number.NEGATIVE_INFINITY,
-      usual: {
-        read: new Usual(),
-        write: new Usual(),
-        operate: new Usual(),
-        many: new Usual(),
-        table: new Usual(),
+      lastResponseAt: Number.NEGATIVE_INFINITY,
+      legacyUntil: Number.NEGATIVE_INFINITY,
+      latency: {
+        read: new LatencyEstimator(),
+        write: new LatencyEstimator(),
+        operate: new LatencyEstimator(),
+        many: new LatencyEstimator(),
+        table: new LatencyEstimator(),
       },
     }));
-    this.#scout = scout;
+    this.#fetchRing = fetchRing;
     this.#clock = clock;
-    this.thaw = thaw;
+    this.suspendDetector = suspendDetector;
     this.#time = new ClusterTime(clock, wall);
   }
 
-  /** All endpoints, the best one for this item first. Those that are equally good take turns. */
-  order(place?: Place): Endpoint[] {
+  /** Returns all endpoints in order of preference for the key, breaking ties by round-robin. */
+  order(routingKey?: RoutingKey): Endpoint[] {
     const { endpoints } = this;
-    const owners = this.#ring && place ? ownersOf(this.#ring, place) : [];
-    const first = this.#turn++ % endpoints.length;
+    const primaries = this.#ring && routingKey ? primariesOf(this.#ring, routingKey) : [];
+    const first = this.#roundRobin++ % endpoints.length;
     const rank = ({ node, silentSince }: Endpoint) => {
-      const owner = node === undefined ? -1 : owners.indexOf(node);
+      const position = node === undefined ? -1 : primaries.indexOf(node);
       return (
-        (silentSince !== undefined ? owners.length + 1 : 0) + (owner < 0 ? owners.length : owner)
+        (silentSince !== undefined ? primaries.length + 1 : 0) +
+        (position < 0 ? primaries.length : position)
       );
     };
-    const inTurn = [...endpoints.slice(first), ...endpoints.slice(0, first)];
-    return inTurn.sort((one, other) => rank(one) - rank(other));
+    const rotated = [...endpoints.slice(first), ...endpoints.slice(0, first)];
+    return rotated.sort((one, other) => rank(one) - rank(other));
   }
 
   now(): number {
     return this.#clock();
   }
 
-  answered(endpoint: Endpoint): void {
+  recordResponse(endpoint: Endpoint): void {
     endpoint.silentSince = undefined;
-    endpoint.heard = this.#clock();
-    this.#heard = endpoint.heard;
+    endpoint.lastResponseAt = this.#clock();
+    this.#lastResponseAt = endpoint.lastResponseAt;
   }
 
-  /** Notes what the headers of an answer say of its node. */
-  hear(endpoint: Endpoint, headers: Headers): void {
-    this.#time.hear(endpoint.url, headers.get("date"));
-    if (headers.has("kinfold-warning")) endpoint.oldUntil = this.#clock() + OLD_FOR_MS;
+  /** Updates the clock estimate and legacy status from response headers. */
+  observe(endpoint: Endpoint, headers: Headers): void {
+    this.#time.observe(endpoint.url, headers.get("date"));
+    if (headers.has("kinfold-warning")) endpoint.legacyUntil = this.#clock() + LEGACY_NODE_TTL_MS;
   }
 
-  /** The cluster's time at a moment of the clock, if it is known. */
-  timeAt(moment: number): string | undefined {
-    return this.#time.text(this.#clock() - moment);
+  /** Converts a monotonic instant to cluster time. Returns undefined if the offset is unknown. */
+  timeAt(instant: number): string | undefined {
+    return this.#time.httpDate(this.#clock() - instant);
   }
 
-  /** It took no connection, or broke one. */
-  failed(endpoint: Endpoint): void {
-    // Another node may come back in its place.
+  /** Records a failed or broken connection. */
+  recordFailure(endpoint: Endpoint): void {
+    // A different node may restart at this address.
     endpoint.node = undefined;
-    this.#avoid(endpoint);
+    this.#deprioritize(endpoint);
   }
 
-  /** Notes that there is no answer to what it was asked then. Says whether it is known to hang:
-   * others have answered since it fell silent. */
-  isSilent(endpoint: Endpoint, since: number): boolean {
-    if (endpoint.heard <= since && endpoint.silentSince === undefined) this.#avoid(endpoint);
-    return this.hangs(endpoint, since);
+  /** Records that a request sent at `since` is overdue, and returns `isHung`. */
+  recordSilence(endpoint: Endpoint, since: number): boolean {
+    if (endpoint.lastResponseAt <= since && endpoint.silentSince === undefined)
+      this.#deprioritize(endpoint);
+    return this.isHung(endpoint, since);
   }
 
-  /** The same, and notes nothing. */
-  hangs({ heard, silentSince }: Endpoint, since: number): boolean {
-    // One that answered after that lives, and this request takes long.
-    return heard <= since && silentSince !== undefined && this.#heard > silentSince;
+  /** Returns whether other endpoints have responded since this one became unresponsive. */
+  isHung({ lastResponseAt, silentSince }: Endpoint, since: number): boolean {
+    // An endpoint that responded after `since` is alive; only this request is slow.
+    return (
+      lastResponseAt <= since && silentSince !== undefined && this.#lastResponseAt > silentSince
+    );
   }
 
-  #avoid(endpoint: Endpoint): void {
-    // It may be gone for good, and others own what it had.
+  #deprioritize(endpoint: Endpoint): void {
+    // The node may have left the cluster, so refresh the ring as well.
     if (endpoint.silentSince === undefined) this.#nextRing = 0;
     endpoint.silentSince ??= this.#clock();
-    this.#nextScout = Math.min(this.#nextScout, this.#clock() + SCOUT_AGAIN_MS);
+    this.#nextRefresh = Math.min(this.#nextRefresh, this.#clock() + REFRESH_RETRY_INTERVAL_MS);
   }
 
-  /** Sends scouts if it is time. Nobody waits for them; the promise is for tests. */
-  async look(): Promise<void> {
-    clearTimeout(this.#idle);
+  /** Starts a background ring refresh if one is due. Only tests await the promise. */
+  async refresh(): Promise<void> {
+    clearTimeout(this.#idleTimer);
     const now = this.#clock();
-    if (this.endpoints.length === 1 || now < this.#nextScout) return;
-    this.#nextScout = now + SCOUT_EVERY_MS;
-    const asked = new Set(
+    if (this.endpoints.length === 1 || now < this.#nextRefresh) return;
+    this.#nextRefresh = now + REFRESH_INTERVAL_MS;
+    const targets = new Set(
       this.endpoints.filter(
-        ({ node, mayKnow, silentSince }) =>
-          silentSince !== undefined || (mayKnow && node === undefined),
+        ({ node, mayServeRing, silentSince }) =>
+          silentSince !== undefined || (mayServeRing && node === undefined),
       ),
     );
     if (now >= this.#nextRing) {
-      this.#nextRing = now + SCOUT_EVERY_MS;
-      const known = this.endpoints.find(
+      this.#nextRing = now + REFRESH_INTERVAL_MS;
+      const healthy = this.endpoints.find(
         ({ node, silentSince }) => node !== undefined && silentSince === undefined,
       );
-      if (known) asked.add(known);
+      if (healthy) targets.add(healthy);
     }
-    this.#out += asked.size;
-    await Promise.all([...asked].map((endpoint) => this.#ask(endpoint)));
-    this.#out -= asked.size;
+    this.#refreshesInFlight += targets.size;
+    await Promise.all([...targets].map((endpoint) => this.#refreshFrom(endpoint)));
+    this.#refreshesInFlight -= targets.size;
   }
 
-  /** A call has ended. */
-  rest(): void {
-    this.thaw.rest();
-    if (this.#out === 0) return;
-    clearTimeout(this.#idle);
-    this.#idle = setTimeout(() => {
-      this.#return.abort();
-      this.#return = new AbortController();
-    }, SCOUT_IDLE_MS);
-    // In Node.js this timer keeps no program from its end.
-    (this.#idle as { unref?: () => void }).unref?.();
+  /** Schedules cancellation of pending ring requests, unless another call starts soon. */
+  onCallEnd(): void {
+    this.suspendDetector.onCallEnd();
+    if (this.#refreshesInFlight === 0) return;
+    clearTimeout(this.#idleTimer);
+    this.#idleTimer = setTimeout(() => {
+      this.#refreshController.abort();
+      this.#refreshController = new AbortController();
+    }, REFRESH_GRACE_MS);
+    // Do not let this timer keep a Node.js process alive.
+    (this.#idleTimer as { unref?: () => void }).unref?.();
   }
 
-  async #ask(endpoint: Endpoint): Promise<void> {
-    const { signal } = this.#return;
-    const scout = this.#scout(endpoint.url, SCOUT_TIMEOUT_MS, signal);
-    const answer = await scout.catch(() => undefined);
-    if (answer === undefined) {
-      // It was called off, and the next call sends another one.
-      this.#nextScout = 0;
+  async #refreshFrom(endpoint: Endpoint): Promise<void> {
+    const { signal } = this.#refreshController;
+    const pending = this.#fetchRing(endpoint.url, REFRESH_TIMEOUT_MS, signal);
+    const response = await pending.catch(() => undefined);
+    if (response === undefined) {
+      // The refresh was aborted, so the next call starts a new one.
+      this.#nextRefresh = 0;
       return;
     }
-    // A node or a proxy that cannot serve anybody now is as good as none.
-    if (!("status" in answer) || answer.status === 502 || answer.status === 503) {
-      this.failed(endpoint);
+    // Treat 502 and 503 like a connection failure.
+    if (!("status" in response) || response.status === 502 || response.status === 503) {
+      this.recordFailure(endpoint);
       return;
     }
-    this.answered(endpoint);
-    this.hear(endpoint, answer.headers);
-    const ring = answer.status === 200 ? readRing(answer) : undefined;
-    endpoint.mayKnow = ring !== undefined;
+    this.recordResponse(endpoint);
+    this.observe(endpoint, response.headers);
+    const ring = response.status === 200 ? readRing(response) : undefined;
+    endpoint.mayServeRing = ring !== undefined;
     endpoint.node = ring?.node;
     this.#ring = ring ?? this.#ring;
   }

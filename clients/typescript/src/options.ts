@@ -1,16 +1,16 @@
-// What calls may be told besides what they are about.
+// Call options and their conversion to request headers.
 
 import type { Item } from "./items.js";
 
-/** How many copies must answer: a number, "quorum" (a majority) or "all". */
+/** A replica count: a number, "quorum" (a majority) or "all". */
 export type Copies = number | "quorum" | "all";
-/** When an item ends: a time, a span like "30d", or "never". */
+/** An expiry time, a TTL such as "30d", or "never". */
 export type Ends = Date | string;
 
 export interface CallOptions {
-  /** Ends the call. */
+  /** Aborts the call. */
   signal?: AbortSignal | undefined;
-  /** Whether stand-ins of a node that is down count. */
+  /** With "strict", only primaries count toward the quorum; "sloppy" also counts fallbacks. */
   quorum?: "sloppy" | "strict" | undefined;
 }
 
@@ -20,14 +20,13 @@ export interface ReadOptions extends CallOptions {
 
 export interface WriteOptions extends CallOptions {
   w?: Copies | undefined;
-  /** Names the write, in place of the random name that it gets otherwise: a program that was
-   * restarted can then repeat what it may have sent before. */
+  /** Overrides the random idempotency key, so that an application can safely retry a write after a
+   * restart. */
   idempotencyKey?: string | undefined;
 }
 
 export interface DeleteOptions extends WriteOptions {
-  /** What the writer has seen, as a context or the item that was read: that is replaced, and nothing
-   * else. */
+  /** A causal context or previously read item. The write replaces only the siblings it covers. */
   context?: string | Pick<Item<unknown>, "context"> | undefined;
 }
 
@@ -36,96 +35,96 @@ export interface OperateOptions extends WriteOptions {
 }
 
 export interface PutOptions extends DeleteOptions, OperateOptions {
-  /** By itself: text is text/plain, bytes are application/octet-stream, anything else is JSON. */
+  /** Defaults to text/plain for strings, application/octet-stream for bytes, and JSON otherwise. */
   contentType?: string | undefined;
 }
 
-/** What must be so for a write to be done, in strict tables. Else it throws `PreconditionFailed`. */
+/** Preconditions of a write to a strict table. An unmet condition throws `PreconditionFailed`. */
 export interface Conditions {
-  /** The item is still the one with this entity tag: that of an item, or of an earlier write. `"*"` is
-   * any item. */
+  /** Requires the item to have this ETag, from an earlier read or write. `"*"` matches any item. */
   ifMatch?: string | { readonly etag: string } | undefined;
-  /** There is no such item. */
+  /** Requires that the item does not exist. */
   ifAbsent?: true | undefined;
-  /** Nothing more: the call tells version and tag of what it wrote, as it does with a condition. */
+  /** Returns the new version and ETag, as a conditional write does, without adding a condition. */
   version?: true | undefined;
 }
 
-/** None of these. */
+/** Options with none of the `Conditions` set. */
 export type Unconditional = { [name in keyof Conditions]?: undefined };
 
-/** The names of options, for callers whom no types hold back. */
-export type Names<T> = Record<keyof T, true>;
+/** The valid option names, for run-time validation of untyped callers. */
+export type OptionNames<T> = Record<keyof T, true>;
 
-const CALL: Names<CallOptions> = { signal: true, quorum: true };
-const WRITE: Names<WriteOptions> = { ...CALL, w: true, idempotencyKey: true };
-export const READ: Names<ReadOptions> = { ...CALL, r: true };
-export const DELETE: Names<DeleteOptions> = { ...WRITE, context: true };
-export const OPERATE: Names<OperateOptions> = { ...WRITE, expires: true };
-export const PUT: Names<PutOptions> = { ...DELETE, ...OPERATE, contentType: true };
+const CALL: OptionNames<CallOptions> = { signal: true, quorum: true };
+const WRITE: OptionNames<WriteOptions> = { ...CALL, w: true, idempotencyKey: true };
+export const READ: OptionNames<ReadOptions> = { ...CALL, r: true };
+export const DELETE: OptionNames<DeleteOptions> = { ...WRITE, context: true };
+export const OPERATE: OptionNames<OperateOptions> = { ...WRITE, expires: true };
+export const PUT: OptionNames<PutOptions> = { ...DELETE, ...OPERATE, contentType: true };
 
-export const CONDITIONS: Names<Conditions> = { ifMatch: true, ifAbsent: true, version: true };
+export const CONDITIONS: OptionNames<Conditions> = { ifMatch: true, ifAbsent: true, version: true };
 
-/** Refuses what a call would ignore, and names first what is most like it. */
-export function checkNames(options: object, names: Record<string, true>): void {
-  const known = Object.keys(names);
-  const unknown = Object.keys(options).find((name) => !known.includes(name));
+/** Throws on an unknown option, listing the valid options with the closest match first. */
+export function checkOptionNames(options: object, names: Record<string, true>): void {
+  const allowed = Object.keys(names);
+  const unknown = Object.keys(options).find((name) => !allowed.includes(name));
   if (unknown === undefined) return;
-  const likeness = (name: string) => {
-    const end = [...name].findIndex((letter, at) => letter !== unknown[at]);
+  const commonPrefixLength = (name: string) => {
+    const end = [...name].findIndex((character, index) => character !== unknown[index]);
     return end < 0 ? name.length : end;
   };
-  known.sort((one, other) => likeness(other) - likeness(one));
-  throw new TypeError(`the option "${unknown}" is not known here; it takes ${known.join(", ")}`);
+  allowed.sort((one, other) => commonPrefixLength(other) - commonPrefixLength(one));
+  throw new TypeError(`unknown option "${unknown}"; this call takes ${allowed.join(", ")}`);
 }
 
-export function toEnd(expires: Ends | undefined): string | undefined {
+export function formatExpiry(expires: Ends | undefined): string | undefined {
   return expires instanceof Date ? expires.toISOString() : expires;
 }
 
-/** What every write has: a name, so that it is one write however often it is sent. */
+/** Returns the idempotency key header and, if given, the causal context header. */
 export function writeHeaders({ idempotencyKey, context }: DeleteOptions): Record<string, string> {
-  const headers: Record<string, string> = { "idempotency-key": idempotencyKey ?? freshKey() };
-  const seen = token(context);
-  if (seen) headers["kinfold-context"] = seen;
+  const headers: Record<string, string> = {
+    "idempotency-key": idempotencyKey ?? newIdempotencyKey(),
+  };
+  const token = contextToken(context);
+  if (token) headers["kinfold-context"] = token;
   return headers;
 }
 
-/** Bytes that a value may have for a refusal to show the item as it is: then a success shows the value
- * that was written, too. */
-const MAX_SHOWN = 4_096;
+/** Largest value for which a conditional write requests the current item on failure. The same
+ * header makes a successful response echo the written value. */
+const MAX_ECHO_BYTES = 4_096;
 
-/** The headers that say what must be so for a write of so many bytes to be done. */
+/** Returns the precondition headers for a write of `length` bytes. */
 export function conditionHeaders(
   { ifMatch, ifAbsent }: Conditions,
   length: number,
 ): Record<string, string> {
   if (ifMatch === undefined && !ifAbsent) return {};
-  const shown: Record<string, string> =
-    length <= MAX_SHOWN ? { prefer: "return=representation" } : {};
-  if (ifMatch === undefined) return { ...shown, "if-none-match": "*" };
-  const tag = typeof ifMatch === "object" ? ifMatch?.etag : ifMatch;
-  if (ifAbsent)
-    throw new TypeError("`ifMatch` wants an item and `ifAbsent` none: give one of them");
-  if (typeof tag !== "string" || tag === "") {
+  const preferHeader: Record<string, string> =
+    length <= MAX_ECHO_BYTES ? { prefer: "return=representation" } : {};
+  if (ifMatch === undefined) return { ...preferHeader, "if-none-match": "*" };
+  const etag = typeof ifMatch === "object" ? ifMatch?.etag : ifMatch;
+  if (ifAbsent) throw new TypeError("`ifMatch` and `ifAbsent` are mutually exclusive");
+  if (typeof etag !== "string" || etag === "") {
     throw new TypeError(
-      "`ifMatch` is the `etag` of an item that is there; `ifAbsent: true` writes one that is not",
+      "`ifMatch` must be the `etag` of an existing item; use `ifAbsent: true` to create one",
     );
   }
-  return { ...shown, "if-match": tag };
+  return { ...preferHeader, "if-match": etag };
 }
 
-/** The context that a write is given. */
-export function token(context: unknown): string | undefined {
-  const said = typeof context === "object" && context !== null && "context" in context;
-  const found = said ? context.context : (context ?? undefined);
-  if (found === undefined || typeof found === "string") return found;
-  throw new TypeError("`context` is what put() returned, or an item's `context`");
+/** Extracts the causal context from a string or an item. Returns undefined if none was given. */
+export function contextToken(context: unknown): string | undefined {
+  const isItem = typeof context === "object" && context !== null && "context" in context;
+  const token = isItem ? context.context : (context ?? undefined);
+  if (token === undefined || typeof token === "string") return token;
+  throw new TypeError("invalid `context`: pass what put() returned or an item's `context`");
 }
 
-/** A name that no other write has: a random UUID. */
-export function freshKey(): string {
-  // Not on pages without TLS, nor in Node.js 18. The name is no secret.
+/** Returns a random UUID. */
+export function newIdempotencyKey(): string {
+  // `randomUUID` is missing on non-TLS pages and in Node.js 18. The key need not be secret.
   const { crypto } = globalThis as { crypto?: Partial<Crypto> };
   if (crypto?.randomUUID) return crypto.randomUUID();
   return "00000000-0000-4000-8000-000000000000".replace(/0/g, () =>

@@ -1,4 +1,4 @@
-// The ring: which nodes hold an item.
+// The consistent hashing ring, which maps items to nodes.
 
 import { md5 } from "js-md5";
 
@@ -6,26 +6,27 @@ import { toBytes } from "./bytes.js";
 import type { KeyPart } from "./keys.js";
 
 /** An item's table and partition key. */
-export type Place = readonly [table: string, partitionKey: KeyPart];
+export type RoutingKey = readonly [table: string, partitionKey: KeyPart];
 
-/** The partition of an item: the first bits of a hash. There are 2 to some power, 65,536 at most. */
-export function partition([table, partitionKey]: Place, partitions: number): number {
+/** Returns an item's partition: the top bits of its hash. `partitions` is a power of two, at most
+ * 65,536. */
+export function partition([table, partitionKey]: RoutingKey, partitions: number): number {
   const [first = 0, second = 0] = md5.array(
     new Uint8Array([...toBytes(table), 0, ...toBytes(partitionKey)]),
   );
   return Math.floor(((first * 256 + second) * partitions) / 65_536);
 }
 
-/** Who owns what, as `GET /v1/cluster/ring` says it. */
+/** The response of `GET /v1/cluster/ring`. */
 export interface Ring {
-  /** The node that said it. */
+  /** The name of the responding node. */
   node: string;
   nodes: { node: string }[];
-  /** For each partition the places of its owners in `nodes`, the preferred one first. */
+  /** Each partition's primaries, as indexes into `nodes`, in preference order. */
   owners: number[][];
 }
 
-/** Reads a ring; undefined if it is something else. */
+/** Validates a ring document. Returns undefined if it is malformed. */
 export function toRing(document: unknown): Ring | undefined {
   const ring = document as Partial<Ring> | null;
   const isRing =
@@ -33,8 +34,8 @@ export function toRing(document: unknown): Ring | undefined {
   return isRing ? (ring as Ring) : undefined;
 }
 
-/** The names of the nodes that hold an item, the preferred one first. */
-export function ownersOf(ring: Ring, place: Place): (string | undefined)[] {
-  const owners = ring.owners[partition(place, ring.owners.length)] ?? [];
-  return owners.map((at) => ring.nodes[at]?.node);
+/** Returns the names of an item's primaries, in preference order. */
+export function primariesOf(ring: Ring, routingKey: RoutingKey): (string | undefined)[] {
+  const primaries = ring.owners[partition(routingKey, ring.owners.length)] ?? [];
+  return primaries.map((index) => ring.nodes[index]?.node);
 }

@@ -1,53 +1,52 @@
-// Tables, and what can be asked of their items.
+// The table handle.
 
 import { type ChangesOptions, changes, readCursor } from "./changes.js";
 import { type Delivery, pause, type Request } from "./delivery.js";
 import { Refused } from "./errors.js";
-import { type Change, type Entry, Item, itemOf } from "./items.js";
+import { type Change, type Entry, Item, parseItem } from "./items.js";
 import { itemPath, type Key, type KeyPart, partitionKey, query } from "./keys.js";
 import { type ListOptions, list } from "./lists.js";
 import {
   CONDITIONS,
   type Conditions,
-  checkNames,
+  checkOptionNames,
   conditionHeaders,
+  contextToken,
   DELETE,
   type DeleteOptions,
-  type Names,
+  formatExpiry,
   OPERATE,
   type OperateOptions,
+  type OptionNames,
   PUT,
   type PutOptions,
   READ,
   type ReadOptions,
-  toEnd,
-  token,
   type Unconditional,
   writeHeaders,
 } from "./options.js";
 import { type Page, type PageOptions, page } from "./pages.js";
-import { jsonOf, type Reply, refusal, SORT_KEYS } from "./replies.js";
+import { errorFromReply, jsonBody, type Reply, SORT_KEY_HINT } from "./replies.js";
 import { encode, JSON_TYPE, toJson } from "./values.js";
-import { type Written, writtenOf } from "./written.js";
+import { parseWriteResult, type Written } from "./written.js";
 
-/** How often an update reads and writes at most. Each time that it has to, others have written a
- * table's `max_siblings` in between. */
-export const MAX_UPDATES = 10;
-/** The same in a strict table, where another writer was faster each time: enough for dozens. */
-const MAX_RACES = 100;
-/** Milliseconds that an update waits at most before it reads again, so that those that met go apart.
- * All of them together are longer than the second for which an item may still be seen that has
- * ended. */
-export const UPDATE_PAUSE_MS = 400;
-/** Milliseconds that a clock may be off. */
-const ALMOST_MS = 60_000;
+/** Maximum read-modify-write attempts in an eventual table. A retry is needed when concurrent
+ * writers reach the table's `max_siblings`. */
+export const MAX_UPDATE_ATTEMPTS = 10;
+/** Maximum read-modify-write attempts in a strict table. Enough for dozens of competing writers. */
+const MAX_STRICT_UPDATE_ATTEMPTS = 100;
+/** Maximum random delay between update attempts, to spread out competing writers. The delays add up
+ * to more than the one second for which an expired item can remain visible. */
+export const MAX_UPDATE_BACKOFF_MS = 400;
+/** Assumed bound on the clock skew between client and server. */
+const MAX_CLOCK_SKEW_MS = 60_000;
 
 export interface UpdateOptions<T> extends Omit<PutOptions, "context" | "idempotencyKey"> {
-  /** Makes one value of several that were written at the same time. */
+  /** Merges the values of concurrent writes (siblings) into one. */
   fold?: ((versions: T[]) => T | Promise<T>) | undefined;
 }
 
-const UPDATE: Names<UpdateOptions<unknown>> = {
+const UPDATE: OptionNames<UpdateOptions<unknown>> = {
   signal: true,
   quorum: true,
   w: true,
@@ -56,7 +55,7 @@ const UPDATE: Names<UpdateOptions<unknown>> = {
   fold: true,
 };
 
-/** A table whose values are `T`. */
+/** A handle to a table with values of type `T`. */
 export class Table<T = unknown> {
   readonly #delivery: Delivery;
 
@@ -68,45 +67,46 @@ export class Table<T = unknown> {
     this.#delivery = delivery;
   }
 
-  /** Reads an item. One that is not there is no error: see `exists`. */
+  /** Reads an item. If the item does not exist, its `exists` is false. */
   async get(key: Key, options: ReadOptions = {}): Promise<Item<T>> {
-    checkNames(options, READ);
+    checkOptionNames(options, READ);
     const { r, quorum, signal } = options;
     const request: Request = { method: "GET", kind: "read", path: query({ r, quorum }), signal };
-    return itemOf(await this.#send(key, request), this.name);
+    return parseItem(await this.#send(key, request), this.name);
   }
 
-  /** Writes a value, and returns the context for the next write. Without the `context` of a read
-   * it replaces nothing, and stands beside what is there until somebody folds it.
+  /** Writes a value and returns the causal context for the next write. Without a `context`, the
+   * write replaces nothing and becomes a sibling of existing values until they are merged.
    *
-   * In a strict table it replaces whatever is there. With `ifMatch` it replaces only the item with that
-   * entity tag, and with `ifAbsent` nothing. Then it returns context, tag and version.
-   * @throws PreconditionFailed if the item is another one. */
+   * In a strict table, the write replaces the current value. `ifMatch` requires the item to have
+   * the given ETag, and `ifAbsent` requires that it does not exist. A conditional write returns the
+   * context, ETag and version.
+   * @throws PreconditionFailed if the condition does not hold. */
   put(key: Key, value: T, options?: PutOptions & Unconditional): Promise<string>;
   put(key: Key, value: T, options: PutOptions & Conditions): Promise<Written>;
   async put(key: Key, value: T, options: PutOptions & Conditions = {}): Promise<string | Written> {
-    checkNames(options, { ...PUT, ...CONDITIONS });
+    checkOptionNames(options, { ...PUT, ...CONDITIONS });
     const { expires, w, quorum, signal } = options;
-    if (value instanceof Item) throw new TypeError("an item is no value: write its `value`");
+    if (value instanceof Item) throw new TypeError("cannot store an Item: write its `value`");
     const { body, contentType } = encode(value, options.contentType);
     const request: Request = {
       method: "PUT",
       kind: "write",
-      path: query({ expires: toEnd(expires), w, quorum }),
+      path: query({ expires: formatExpiry(expires), w, quorum }),
       headers: {
         ...writeHeaders(options),
         ...conditionHeaders(options, body.length),
         "content-type": contentType,
       },
-      isNew: options.idempotencyKey === undefined,
+      hasGeneratedKey: options.idempotencyKey === undefined,
       body,
       signal,
     };
-    return told(options, writtenOf(await this.#send(key, request), this.name));
+    return writeReturnValue(options, parseWriteResult(await this.#send(key, request), this.name));
   }
 
-  /** Deletes what the `context` of a read has seen, or without one what is there. To delete what is
-   * not there is no error, but with `ifMatch`: see `put`. */
+  /** Deletes the siblings that `context` covers, or the current item if no context is given.
+   * Deleting a missing item succeeds unless `ifMatch` is set; see `put`. */
   delete(key: Key, options?: DeleteOptions & Unconditional): Promise<string>;
   delete(key: Key, options: DeleteOptions & Omit<Conditions, "ifAbsent">): Promise<Written>;
   async delete(
@@ -114,131 +114,135 @@ export class Table<T = unknown> {
     options: DeleteOptions & Omit<Conditions, "ifAbsent"> = {},
   ): Promise<string | Written> {
     const { ifAbsent: _, ...conditions } = CONDITIONS;
-    checkNames(options, { ...DELETE, ...conditions });
+    checkOptionNames(options, { ...DELETE, ...conditions });
     const { context, w, quorum, signal } = options;
-    // Sent without a context, it would delete what its caller has not seen.
-    if (token(context) === "") return told(options, { context: "", etag: "", version: undefined });
+    // An empty context covers no writes. Omitting it would delete unread values.
+    if (contextToken(context) === "")
+      return writeReturnValue(options, { context: "", etag: "", version: undefined });
     const request: Request = {
       method: "DELETE",
       kind: "write",
       path: query({ w, quorum }),
       headers: { ...writeHeaders(options), ...conditionHeaders(options, 0) },
-      isNew: options.idempotencyKey === undefined,
+      hasGeneratedKey: options.idempotencyKey === undefined,
       signal,
     };
-    return told(options, writtenOf(await this.#send(key, request), this.name));
+    return writeReturnValue(options, parseWriteResult(await this.#send(key, request), this.name));
   }
 
-  /** Reads a value, has it changed, and writes it with the context of the read: what others write at
-   * the same time stays beside it, and the next update folds it. Returns the new value.
+  /** Performs a read-modify-write and returns the new value. Concurrent writes become siblings,
+   * which the next update merges with `fold`.
    *
-   * With the reconciler `lww`, changes made at the same moment can replace one another. They do not
-   * in a table without a reconciler, nor with `lww-map` or another data type.
+   * In an `lww` table, concurrent updates can overwrite each other. Use a table without a
+   * reconciler, or a data type such as `lww-map`, to avoid lost updates.
    *
-   * The item goes on to end when it did, unless `expires` says another end.
+   * The item keeps its expiry time unless `expires` is given.
    *
-   * @param change gets undefined where there is no item. It may be called again.
-   * @throws Conflict if there are several versions and no `fold`. */
+   * @param change Receives undefined if the item does not exist. May be called more than once.
+   * @throws Conflict if the item has siblings and `fold` is not given. */
   async update(
     key: Key,
     change: (value: T | undefined) => T | Promise<T>,
     options: UpdateOptions<T> = {},
   ): Promise<T> {
-    checkNames(options, UPDATE);
+    checkOptionNames(options, UPDATE);
     if (typeof change !== "function") {
-      throw new TypeError("`change` is a function of what is there; put() writes a value");
+      throw new TypeError("`change` must be a function; use put() to write a value");
     }
-    const { fold, ...written } = options;
-    const { quorum, signal } = written;
+    const { fold, ...putOptions } = options;
+    const { quorum, signal } = putOptions;
     for (let tries = 1; ; tries++) {
       const item = await this.get(key, { quorum, signal });
-      const isFolded = item.versions.length < 2 || fold === undefined;
-      const value = await change(isFolded ? item.value : await fold([...item.versions]));
-      const expires = written.expires ?? endOf(item);
+      const skipMerge = item.versions.length < 2 || fold === undefined;
+      const value = await change(skipMerge ? item.value : await fold([...item.versions]));
+      const expires = putOptions.expires ?? preservedExpiry(item);
       try {
-        await this.put(key, value, { ...written, expires, context: item.context });
+        await this.put(key, value, { ...putOptions, expires, context: item.context });
         return value;
       } catch (error) {
         const code = error instanceof Refused ? error.code : "";
-        const mayPass =
+        const isRetryable =
           code === "too_many_siblings" ||
-          (code === "bad_request" && written.expires === undefined && isEnding(item));
-        const most = mayPass ? MAX_UPDATES : 0;
-        if (tries >= (code === "precondition_failed" ? MAX_RACES : most)) throw error;
+          (code === "bad_request" && putOptions.expires === undefined && mayHaveExpired(item));
+        const limit = isRetryable ? MAX_UPDATE_ATTEMPTS : 0;
+        if (tries >= (code === "precondition_failed" ? MAX_STRICT_UPDATE_ATTEMPTS : limit))
+          throw error;
       }
-      await pause(Math.random() * UPDATE_PAUSE_MS, signal);
+      await pause(Math.random() * MAX_UPDATE_BACKOFF_MS, signal);
     }
   }
 
-  /** Applies an operation to an item of a data type, and reads what it came to. */
+  /** Applies a data type operation and returns the updated item. */
   async operate(key: Key, operation: unknown, options: OperateOptions = {}): Promise<Item<T>> {
-    checkNames(options, OPERATE);
+    checkOptionNames(options, OPERATE);
     const { expires, w, quorum, signal } = options;
     const request: Request = {
       method: "POST",
       kind: "operate",
-      path: `/operations${query({ expires: toEnd(expires), w, quorum })}`,
+      path: `/operations${query({ expires: formatExpiry(expires), w, quorum })}`,
       headers: { ...writeHeaders(options), "content-type": JSON_TYPE },
-      isNew: options.idempotencyKey === undefined,
+      hasGeneratedKey: options.idempotencyKey === undefined,
       body: toJson(operation),
       signal,
     };
-    return itemOf(await this.#send(key, request), this.name);
+    return parseItem(await this.#send(key, request), this.name);
   }
 
-  /** The items of a partition key in the order of their sort keys, or without one the whole table.
-   * Asks for page after page. */
+  /** Iterates over the items of a partition key in sort key order, or over the whole table if no
+   * key is given. Fetches pages as needed. */
   list(partition?: KeyPart, options: ListOptions = {}): AsyncGenerator<Entry<T>, void, undefined> {
     return list(this.#delivery, this.name, partition, options);
   }
 
-  /** One page of the same list, for programs that show it page by page. `cursor` is the `next` or
-   * `previous` of another page; everything else has to be the same. */
+  /** Returns one page of the items that `list` would return. `cursor` is the `next` or `previous`
+   * of a page that was fetched with otherwise identical arguments. */
   page(partition?: KeyPart, options: PageOptions = {}): Promise<Page<T>> {
     return page(this.#delivery, this.name, partition, options);
   }
 
-  /** The items that changed after a cursor, or that change from now on, each as it is now. To keep a
-   * copy in step, take a `cursor()`, list the table, and go on from that cursor. */
+  /** Iterates over the current state of the items that changed after a cursor, or from now on. To
+   * synchronize a copy of the table, get a `cursor()`, scan the table, then resume from the
+   * cursor. */
   changes(options: ChangesOptions = {}): AsyncGenerator<Change<T>, void, undefined> {
     return changes(this.#delivery, this.name, options);
   }
 
-  /** Where the table's changes stand now, for `changes()`. */
+  /** Returns the current position of the change feed, for `changes()`. */
   cursor(options: Pick<ChangesOptions, "signal"> = {}): Promise<string> {
     return readCursor(this.#delivery, this.name, options.signal);
   }
 
-  /** The path of a request is what follows that of the item. */
+  /** Sends a single-item request. `request.path` is appended to the item's path. */
   async #send(key: Key, request: Request): Promise<Reply> {
     const path = itemPath(this.name, key) + request.path;
-    const place = [this.name, partitionKey(key)] as const;
-    const reply = await this.#delivery.send({ ...request, path, place });
-    // Nodes send a context with whatever they say of an item that is there.
+    const routingKey = [this.name, partitionKey(key)] as const;
+    const reply = await this.#delivery.send({ ...request, path, routingKey });
+    // Every response for an existing item includes a causal context.
     if (reply.status <= 300 && !reply.headers.has("kinfold-context")) {
-      if (!("cursor" in jsonOf(reply))) throw refusal(reply, this.name);
-      // That is a page of a list.
-      const detail = `${SORT_KEYS}; list() has all items of a partition key`;
+      if (!("cursor" in jsonBody(reply))) throw errorFromReply(reply, this.name);
+      // Without a sort key, the server treated the request as a range query.
+      const detail = `${SORT_KEY_HINT}; use list() to read all items of a partition key`;
       throw new Refused(400, "bad_request", detail, false, this.name);
     }
     return reply;
   }
 }
 
-/** What a write returns: the context alone, unless it was told more than earlier releases take. */
-function told(options: Conditions, written: Written): string | Written {
+/** Returns the full result if any of the `Conditions` is set. Otherwise returns only the context,
+ * for backward compatibility. */
+function writeReturnValue(options: Conditions, written: Written): string | Written {
   const { ifMatch, ifAbsent, version } = options;
   return (ifMatch ?? ifAbsent ?? version) ? written : written.context;
 }
 
-/** What to write so that an item goes on to end when it does. One that is not there has no end, and
- * its table says when it gets one. */
-function endOf(item: Item<unknown>): string | undefined {
-  return item.exists ? (item.end ?? "never") : undefined;
+/** Returns the `expires` value that preserves an item's expiry time, or undefined for a new item so
+ * that the table's default TTL applies. */
+function preservedExpiry(item: Item<unknown>): string | undefined {
+  return item.exists ? (item.rawExpiry ?? "never") : undefined;
 }
 
-/** Whether its time may be over by now, by a clock that may be wrong. A write with that end is
- * refused, and the next read finds nothing. */
-function isEnding({ expires }: Item<unknown>): boolean {
-  return expires !== undefined && expires.getTime() - Date.now() < ALMOST_MS;
+/** Returns whether the item may have expired, allowing for clock skew. If so, a write with its
+ * expiry time is rejected and the next read finds no item. */
+function mayHaveExpired({ expires }: Item<unknown>): boolean {
+  return expires !== undefined && expires.getTime() - Date.now() < MAX_CLOCK_SKEW_MS;
 }

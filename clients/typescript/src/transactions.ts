@@ -1,47 +1,48 @@
-// Transactions: several items of strict tables, read and written at one moment.
+// Optimistic transactions on strict tables.
 //
-// A transaction reads what it needs, and keeps what it wants to write. Then all of it is sent at
-// once, with what was read as the condition: if somebody changed that meanwhile, nothing is done.
+// A transaction records its reads and buffers its writes. The commit sends the writes in one
+// request, with the reads as preconditions, so nothing is applied if an item has changed since it
+// was read.
 
-import { placeOf, valueInJson } from "./batch.js";
+import { keyFields, valueFields } from "./batch.js";
 import { type Delivery, pause } from "./delivery.js";
 import { OperationRefused, PreconditionFailed, Refused } from "./errors.js";
 import type { Item } from "./items.js";
 import type { Key } from "./keys.js";
-import { type CallOptions, type Ends, freshKey, toEnd } from "./options.js";
-import { jsonOf, type Problem, type Reply, refusal } from "./replies.js";
+import { type CallOptions, type Ends, formatExpiry, newIdempotencyKey } from "./options.js";
+import { errorFromReply, jsonBody, type Problem, type Reply } from "./replies.js";
 import { Table } from "./table.js";
 import { JSON_TYPE, toJson } from "./values.js";
 
-/** How often the function of a transaction runs at most. */
+/** Maximum number of times that a transaction function runs. */
 const MAX_RUNS = 5;
-/** Milliseconds that it waits at most before it runs again, so that those that met go apart. */
-const PAUSE_MS = 100;
-/** The status of what was not done because of others. */
-const FAILED = 424;
+/** Maximum random backoff, multiplied by the attempt number, to spread out conflicts. */
+const RETRY_BACKOFF_MS = 100;
+/** Status of a request that was aborted because another request in the transaction failed. */
+const FAILED_DEPENDENCY = 424;
 
 export interface PutInTransaction {
-  /** When the item ends: "30d", "never" or a time. */
+  /** TTL or expiry time: "30d", "never" or a date. */
   expires?: Ends | undefined;
-  /** The type of a text or of bytes, which readers are told. */
+  /** The media type of a string or bytes value, returned to readers. */
   contentType?: string | undefined;
-  /** There must be no such item; else `transact` throws `PreconditionFailed`. */
+  /** Makes `transact` throw `PreconditionFailed` if the item exists. */
   ifAbsent?: boolean | undefined;
 }
 
-interface Part {
+interface ItemAccess {
   table: string;
-  place: object;
-  seen?: Item<unknown>;
+  address: object;
+  read?: Item<unknown>;
   verb?: "put" | "delete" | "operation";
   fields?: object;
 }
 
-/** What the function of `transact` gets. */
+/** The handle that `transact` passes to the transaction function. */
 export class Transaction {
   readonly #delivery: Delivery;
   readonly #signal: AbortSignal | undefined;
-  readonly #parts = new Map<string, Part>();
+  readonly #accesses = new Map<string, ItemAccess>();
 
   /** @internal */
   constructor(delivery: Delivery, signal: AbortSignal | undefined) {
@@ -49,113 +50,114 @@ export class Transaction {
     this.#signal = signal;
   }
 
-  /** Reads an item. Its `value` is undefined if there is none. */
+  /** Reads an item. If the item does not exist, its `value` is undefined. */
   async get<T = unknown>(table: string, key: Key): Promise<Item<T>> {
-    const part = this.#part(table, key);
-    if (part.verb) throw new TypeError("an item is read after it was written: keep the value");
-    if (!part.seen) {
+    const access = this.#access(table, key);
+    if (access.verb)
+      throw new TypeError("cannot read an item after it was written in this transaction");
+    if (!access.read) {
       const item = await new Table(this.#delivery, table).get(key, { signal: this.#signal });
       if (item.exists && item.version === undefined) {
-        const detail = "the table is an eventual one: transactions are for strict tables";
+        const detail = "this is an eventual table: transactions require strict tables";
         throw new Refused(400, "not_strict", detail, false, table);
       }
-      part.seen = item;
+      access.read = item;
     }
-    // Whoever names a table's type says what is in it.
-    return part.seen as Item<T>;
+    // The caller chooses `T`; it is not checked at run time.
+    return access.read as Item<T>;
   }
 
-  /** Writes a value when the transaction is done. */
+  /** Writes a value on commit. */
   put(table: string, key: Key, value: unknown, options: PutInTransaction = {}): void {
     this.#write(table, key, "put", {
-      ...valueInJson(value, options.contentType),
-      expires: toEnd(options.expires),
+      ...valueFields(value, options.contentType),
+      expires: formatExpiry(options.expires),
       if_none_match: options.ifAbsent ? "*" : undefined,
     });
   }
 
-  /** Deletes an item when the transaction is done. */
+  /** Deletes an item on commit. */
   delete(table: string, key: Key): void {
     this.#write(table, key, "delete", {});
   }
 
-  /** Applies an operation to an item of a data type when the transaction is done. If the item's state
-   * forbids it, nothing is, and `transact` throws `OperationRefused`. */
+  /** Applies a data type operation on commit. If the item's state does not allow it, the
+   * transaction aborts and `transact` throws `OperationRefused`. */
   operate(table: string, key: Key, operation: unknown): void {
     this.#write(table, key, "operation", { body: operation });
   }
 
-  #part(table: string, key: Key): Part {
-    const place = placeOf({ table, key });
-    const name = toJson(place);
-    const part = this.#parts.get(name) ?? { table, place };
-    this.#parts.set(name, part);
-    return part;
+  #access(table: string, key: Key): ItemAccess {
+    const address = keyFields({ table, key });
+    const name = toJson(address);
+    const access = this.#accesses.get(name) ?? { table, address };
+    this.#accesses.set(name, access);
+    return access;
   }
 
-  #write(table: string, key: Key, verb: NonNullable<Part["verb"]>, fields: object): void {
-    const part = this.#part(table, key);
-    if (part.verb) throw new TypeError("an item is written twice: write what both come to");
-    Object.assign(part, { verb, fields });
+  #write(table: string, key: Key, verb: NonNullable<ItemAccess["verb"]>, fields: object): void {
+    const access = this.#access(table, key);
+    if (access.verb) throw new TypeError("cannot write an item twice in one transaction");
+    Object.assign(access, { verb, fields });
   }
 
-  /** Does all of it. False if something has changed that was read, and the function may run again: it
-   * ran so many times.
+  /** Commits the transaction. Returns false after a conflict if the caller should retry. `runs` is
+   * the number of attempts so far.
    * @internal */
   async commit(runs: number): Promise<boolean> {
-    const parts = [...this.#parts.values()];
-    if (parts.length === 0) return true;
+    const accesses = [...this.#accesses.values()];
+    if (accesses.length === 0) return true;
     const reply = await this.#delivery.send({
       method: "POST",
       path: "/v1/transaction",
-      headers: { "content-type": JSON_TYPE, "idempotency-key": freshKey() },
-      isNew: true,
-      body: toJson({ requests: parts.map(request) }),
+      headers: { "content-type": JSON_TYPE, "idempotency-key": newIdempotencyKey() },
+      hasGeneratedKey: true,
+      body: toJson({ requests: accesses.map(request) }),
       signal: this.#signal,
     });
     if (reply.status === 200) return true;
-    const refused = inTheWay(reply, parts);
-    const mayPass = !refused || (refused.error.status === 412 && refused.part.seen !== undefined);
-    if (!mayPass || runs >= MAX_RUNS) throw refused?.error ?? refusal(reply);
-    await pause(Math.random() * PAUSE_MS * runs, this.#signal);
+    const cause = abortCause(reply, accesses);
+    const isRetryable = !cause || (cause.error.status === 412 && cause.access.read !== undefined);
+    if (!isRetryable || runs >= MAX_RUNS) throw cause?.error ?? errorFromReply(reply);
+    await pause(Math.random() * RETRY_BACKOFF_MS * runs, this.#signal);
     return false;
   }
 }
 
-/** A part, with what must still be so. */
-function request({ place, seen, verb, fields }: Part): object {
-  const condition = seen?.exists ? { if_match: seen.etag } : seen && { if_none_match: "*" };
-  return { [verb ?? "check"]: { ...place, ...defined(fields ?? {}), ...condition } };
+/** Builds the commit request for one item, with a precondition if the item was read. */
+function request({ address, read, verb, fields }: ItemAccess): object {
+  const condition = read?.exists ? { if_match: read.etag } : read && { if_none_match: "*" };
+  return { [verb ?? "check"]: { ...address, ...omitUndefined(fields ?? {}), ...condition } };
 }
 
-function defined(fields: object): object {
-  return Object.fromEntries(Object.entries(fields).filter(([, said]) => said !== undefined));
+function omitUndefined(fields: object): object {
+  return Object.fromEntries(Object.entries(fields).filter(([, value]) => value !== undefined));
 }
 
-/** What stood in the way; nothing if that may pass. */
-function inTheWay(
+/** Returns the error and item that aborted the transaction, or undefined if it was transient. */
+function abortCause(
   reply: Reply,
-  parts: readonly Part[],
-): { error: Refused; part: Part } | undefined {
-  const said = jsonOf(reply) as Problem & { answers?: (Problem & Present)[] };
-  if (said.code !== "transaction_refused") throw refusal(reply);
-  for (const [at, answer] of (said.answers ?? []).entries()) {
-    const { status = 0, code = "", detail = "" } = answer;
-    const part = parts[at];
-    if (!part || status < 400 || [FAILED, 404, 503].includes(status)) continue;
+  accesses: readonly ItemAccess[],
+): { error: Refused; access: ItemAccess } | undefined {
+  const body = jsonBody(reply) as Problem & { answers?: (Problem & CurrentVersion)[] };
+  if (body.code !== "transaction_refused") throw errorFromReply(reply);
+  for (const [index, result] of (body.answers ?? []).entries()) {
+    const { status = 0, code = "", detail = "" } = result;
+    const access = accesses[index];
+    if (!access || status < 400 || [FAILED_DEPENDENCY, 404, 503].includes(status)) continue;
     if (code !== "precondition_failed") {
-      const Kind = code === "operation_refused" ? OperationRefused : Refused;
-      return { error: new Kind(status, code, detail, false, part.table), part };
+      const ErrorType = code === "operation_refused" ? OperationRefused : Refused;
+      return { error: new ErrorType(status, code, detail, false, access.table), access };
     }
-    const error = new PreconditionFailed(status, code, detail, false, part.table);
-    error.etag = answer.etag ?? "";
-    error.version = answer.version;
-    return { error, part };
+    const error = new PreconditionFailed(status, code, detail, false, access.table);
+    error.etag = result.etag ?? "";
+    error.version = result.version;
+    return { error, access };
   }
   return undefined;
 }
 
-interface Present {
+interface CurrentVersion {
   etag?: string;
   version?: number;
 }

@@ -1,11 +1,11 @@
-// Values: JavaScript on one side, bytes and their media type on the other.
+// Conversion between JavaScript values and bytes with a content type.
 
 import { toExactText } from "./bytes.js";
 
 export const JSON_TYPE = "application/json";
 const TEXT_TYPE = "text/plain; charset=utf-8";
 const BYTES_TYPE = "application/octet-stream";
-// What `curl -d` says of whatever it sends.
+// The default content type of `curl -d`.
 const FORM_TYPE = "application/x-www-form-urlencoded";
 
 export interface Encoded {
@@ -13,16 +13,16 @@ export interface Encoded {
   contentType: string;
 }
 
-function essence(contentType: string): string {
+function mediaType(contentType: string): string {
   return (contentType.split(";")[0] ?? "").trim().toLowerCase();
 }
 
 export function isJson(contentType: string): boolean {
-  const type = essence(contentType);
+  const type = mediaType(contentType);
   return type === JSON_TYPE || type.endsWith("+json");
 }
 
-/** Text and bytes are written as they are, and anything else as JSON. */
+/** Encodes a value. Anything but strings and bytes becomes JSON. */
 export function encode(value: unknown, contentType?: string): Encoded {
   if (typeof value === "string") return { body: value, contentType: contentType ?? TEXT_TYPE };
   if (value instanceof Uint8Array) return { body: value, contentType: contentType ?? BYTES_TYPE };
@@ -34,26 +34,26 @@ export function encode(value: unknown, contentType?: string): Encoded {
   return { body: toJson(value), contentType: contentType ?? JSON_TYPE };
 }
 
-/** JSON as it is, also when `curl -d` wrote it, text as text, anything else as bytes. So are bytes that are not what they are
- * said to be. */
+/** Decodes JSON (including bodies sent by `curl -d`) and text. Returns the raw body for other
+ * content types and for bodies that fail to decode. */
 export function decode(body: string | Uint8Array, contentType: string): unknown {
   const text = toExactText(body);
-  if (text !== undefined && (isJson(contentType) || essence(contentType) === FORM_TYPE)) {
+  if (text !== undefined && (isJson(contentType) || mediaType(contentType) === FORM_TYPE)) {
     try {
       return JSON.parse(text);
     } catch {
       return body;
     }
   }
-  return text !== undefined && essence(contentType).startsWith("text/") ? text : body;
+  return text !== undefined && mediaType(contentType).startsWith("text/") ? text : body;
 }
 
-/** JSON of a value. What JSON.stringify would lose without a word is refused. */
+/** Serializes a value as JSON. Throws where `JSON.stringify` would silently lose data. */
 export function toJson(value: unknown): string {
   const text = stringify(value);
   if (text === undefined) {
     throw new TypeError(
-      `${typeof value} is no value, so nothing was written: was a \`return\` forgotten? delete() deletes an item`,
+      `cannot store ${typeof value}, so nothing was written: check for a missing \`return\`, or use delete()`,
     );
   }
   return text;
@@ -61,27 +61,29 @@ export function toJson(value: unknown): string {
 
 function stringify(value: unknown): string | undefined {
   try {
-    return JSON.stringify(value, refuseLosses);
+    return JSON.stringify(value, rejectLossyValues);
   } catch (error) {
-    const isRound = error instanceof RangeError || /circular|cyclic/i.test(String(error));
-    throw isRound ? new TypeError("the value holds itself, or is nested too deep for JSON") : error;
+    const isCircular = error instanceof RangeError || /circular|cyclic/i.test(String(error));
+    throw isCircular ? new TypeError("the value is circular or nested too deeply for JSON") : error;
   }
 }
 
-function refuseLosses(_name: string, value: unknown): unknown {
+function rejectLossyValues(_name: string, value: unknown): unknown {
   if (typeof value === "number" && !Number.isFinite(value)) {
-    throw new TypeError(`JSON has no ${value}`);
+    throw new TypeError(`JSON cannot represent ${value}`);
   }
   if (typeof value === "bigint") {
-    throw new TypeError("JSON has no BigInt: write it as text, with String(…)");
+    throw new TypeError("JSON cannot represent a BigInt: convert it with String(…)");
   }
   if (typeof value !== "object" || value === null) return value;
   if ("then" in value && typeof value.then === "function") {
-    throw new TypeError("the value is, or holds, a promise: `await` it first");
+    throw new TypeError("the value is or contains a promise: `await` it first");
   }
   if (value instanceof Map || value instanceof Set || ArrayBuffer.isView(value)) {
     const kind = value.constructor.name;
-    throw new TypeError(`JSON has no ${kind}: write an array, or Object.fromEntries(…) of a Map`);
+    throw new TypeError(
+      `JSON cannot represent a ${kind}: use an array, or Object.fromEntries(…) for a Map`,
+    );
   }
   return value;
 }

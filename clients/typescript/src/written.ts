@@ -1,42 +1,42 @@
-// What a put or a delete came to.
+// The result of a put or delete.
 
 import { toText } from "./bytes.js";
 import { PreconditionFailed } from "./errors.js";
-import { Item, Said, versionOf } from "./items.js";
+import { Item, JsonItem, parseVersion } from "./items.js";
 import { members } from "./json.js";
-import { isAbsent, jsonOf, type Reply, refusal } from "./replies.js";
+import { errorFromReply, isAbsent, jsonBody, type Reply } from "./replies.js";
 
-/** What a write to a strict table came to. */
+/** The result of a write to a strict table. */
 export interface Written {
-  /** For the next write: it replaces this one, if it is still there. */
+  /** The causal context with which the next write replaces this one. */
   context: string;
-  /** The item's entity tag, for `ifMatch`. */
+  /** The item's new ETag, for `ifMatch`. */
   etag: string;
-  /** A greater one with every change, also after deletions. Send it along to whatever a lock guards.
-   * Undefined in eventual tables. */
+  /** The item version. Increases with every write, even across deletes, so it can serve as a
+   * fencing token. Undefined in eventual tables. */
   version: number | undefined;
 }
 
-/** Reads the answer to a write. To delete what is not there is no error. */
-export function writtenOf(reply: Reply, table: string): Written {
+/** Parses the response to a put or delete. Deleting a missing item succeeds. */
+export function parseWriteResult(reply: Reply, table: string): Written {
   const { status, headers } = reply;
   const written = {
     context: headers.get("kinfold-context") ?? "",
     etag: headers.get("etag") ?? "",
-    version: versionOf(headers),
+    version: parseVersion(headers),
   };
-  if (status < 300 || isAbsent(status, jsonOf(reply))) return written;
-  const refused = refusal(reply, table);
-  if (refused instanceof PreconditionFailed) {
-    const shown = members(toText(reply.body)).get("item");
-    refused.etag = written.etag;
-    refused.version = written.version;
-    if (shown !== undefined) {
-      const said = new Said(shown);
-      refused.item = new Item(said.stored(), said.about());
+  if (status < 300 || isAbsent(status, jsonBody(reply))) return written;
+  const error = errorFromReply(reply, table);
+  if (error instanceof PreconditionFailed) {
+    const itemJson = members(toText(reply.body)).get("item");
+    error.etag = written.etag;
+    error.version = written.version;
+    if (itemJson !== undefined) {
+      const parsed = new JsonItem(itemJson);
+      error.item = new Item(parsed.siblings(), parsed.metadata());
     } else if (written.etag === "") {
-      refused.item = new Item([], { ...written, end: undefined, reason: "" });
+      error.item = new Item([], { ...written, rawExpiry: undefined, reason: "" });
     }
   }
-  throw refused;
+  throw error;
 }

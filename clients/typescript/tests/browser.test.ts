@@ -1,4 +1,4 @@
-// The built package in a browser: a page of one site asks a node that lets this site in.
+// Tests the built package in a browser, with cross-origin requests to a node.
 
 import assert from "node:assert/strict";
 import { type ChildProcess, spawn } from "node:child_process";
@@ -14,12 +14,14 @@ import { test } from "node:test";
 
 import { freeAddresses, startCluster, tables } from "./cluster.js";
 
-const BUILT = new URL("../dist/index.js", import.meta.url);
-const paths = (process.env.PATH ?? "").split(delimiter).map((folder) => join(folder, "chromium"));
+const BUNDLE = new URL("../dist/index.js", import.meta.url);
+const paths = (process.env.PATH ?? "")
+  .split(delimiter)
+  .map((directory) => join(directory, "chromium"));
 const chromium = paths.find((path) => existsSync(path));
 const skip = chromium ? false : "there is no chromium on PATH";
 
-/** What the page does, and tells the server that it came from. */
+/** Returns a page that exercises the client and posts the result to its web server. */
 const page = (endpoints: string[]) => `<!doctype html><script type="module">
   import { Client } from "/kinfold-client.js";
   const found = async () => {
@@ -35,20 +37,20 @@ const page = (endpoints: string[]) => `<!doctype html><script type="module">
 </script>`;
 
 test("a page reads and writes", { skip }, async () => {
-  let told = (_: string) => {};
-  const found = new Promise<string>((resolve) => {
-    told = resolve;
+  let report = (_: string) => {};
+  const result = new Promise<string>((resolve) => {
+    report = resolve;
   });
   let endpoints: string[] = [];
-  const answer = async (
+  const route = async (
     request: IncomingMessage,
   ): Promise<[type: string, body: string | Buffer]> => {
-    if (request.url === "/kinfold-client.js") return ["text/javascript", await readFile(BUILT)];
-    if (request.url === "/found") told(await text(request));
+    if (request.url === "/kinfold-client.js") return ["text/javascript", await readFile(BUNDLE)];
+    if (request.url === "/found") report(await text(request));
     return ["text/html; charset=utf-8", page(endpoints)];
   };
   const site = createServer(async (request, response) => {
-    const [type, body] = await answer(request);
+    const [type, body] = await route(request);
     response.writeHead(200, { "content-type": type }).end(body);
   });
   await once(site.listen(0, "127.0.0.1"), "listening");
@@ -58,11 +60,11 @@ test("a page reads and writes", { skip }, async () => {
   const profile = await mkdtemp(join(tmpdir(), "kinfold-chromium-"));
   let browser: ChildProcess | undefined;
   try {
-    // At the first one nobody listens.
+    // The first endpoint is unreachable, to exercise failover.
     endpoints = [...(await freeAddresses(1)), ...cluster.urls];
     browser = browse(`${origin}/`, profile);
-    const ended = once(browser, "exit").then(() => '"chromium ended before the page did"');
-    assert.deepEqual(JSON.parse(await Promise.race([found, ended])), {
+    const exited = once(browser, "exit").then(() => '"chromium ended before the page did"');
+    assert.deepEqual(JSON.parse(await Promise.race([result, exited])), {
       put: true,
       got: ["ann"],
       value: ["ann", "bob"],
@@ -70,9 +72,9 @@ test("a page reads and writes", { skip }, async () => {
     });
   } finally {
     if (browser && browser.exitCode === null) {
-      const ended = once(browser, "exit");
+      const exited = once(browser, "exit");
       browser.kill("SIGKILL");
-      await ended;
+      await exited;
     }
     site.closeAllConnections();
     site.close();
@@ -88,12 +90,12 @@ function browse(url: string, profile: string): ChildProcess {
     "--disable-dev-shm-usage",
     "--no-first-run",
     `--user-data-dir=${profile}`,
-    // It talks to this machine and nobody else.
+    // Prevent all network access outside this machine.
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-    // Its sandbox does not work for root.
+    // Chromium's sandbox does not work as root.
     ...(process.getuid?.() === 0 ? ["--no-sandbox"] : []),
   ];
   const browser = spawn(chromium ?? "", [...flags, url], { stdio: "ignore" });

@@ -1,4 +1,4 @@
-// What every client does alike, against three nodes: see clients/README.md.
+// Runs the shared conformance cases against three nodes. See clients/README.md.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -44,7 +44,7 @@ interface Call {
   gets?: string[];
 }
 
-interface Gives {
+interface Expectation {
   is?: string;
   after?: string;
   expires?: string | null;
@@ -74,7 +74,7 @@ type Step = { [verb in Verb]?: Call } & {
   times?: number;
   done?: number;
   within?: number;
-  gives?: Gives;
+  gives?: Expectation;
   fails?: string;
 };
 
@@ -83,14 +83,14 @@ interface Cases {
   cases: { name: string; steps: Step[] }[];
 }
 
-const told = new URL("../../cases.json", import.meta.url);
-const { tables: definitions, cases } = JSON.parse(readFileSync(told, "utf8")) as Cases;
+const casesUrl = new URL("../../cases.json", import.meta.url);
+const { tables: definitions, cases } = JSON.parse(readFileSync(casesUrl, "utf8")) as Cases;
 
 let cluster: Cluster;
 let client: Client;
 const cursors = new Map<string, string>();
-/** What cases keep, by its name. */
-const kept = new Map<string, Pick<Written, "etag" | "version">>();
+/** ETags and versions saved by `keep`, by name. */
+const saved = new Map<string, Pick<Written, "etag" | "version">>();
 
 before(async () => {
   cluster = await startCluster(3, tables(definitions));
@@ -101,30 +101,34 @@ after(() => cluster?.stop());
 for (const { name, steps } of cases) {
   test(name, async () => {
     for (const step of steps) {
-      const shown = JSON.stringify(step);
+      const label = JSON.stringify(step);
       const times = step.times ?? 1;
-      const runs = Array.from({ length: times }, (_, at) => run(step, times > 1 ? `${at}` : ""));
+      const runs = Array.from({ length: times }, (_, index) =>
+        run(step, times > 1 ? `${index}` : ""),
+      );
       if (step.fails !== undefined) {
-        const ended = await Promise.allSettled(runs);
-        const errors = ended.flatMap((one) => (one.status === "rejected" ? [one.reason] : []));
-        assert.equal(errors.length, times - (step.done ?? 0), shown);
+        const outcomes = await Promise.allSettled(runs);
+        const errors = outcomes.flatMap((outcome) =>
+          outcome.status === "rejected" ? [outcome.reason] : [],
+        );
+        assert.equal(errors.length, times - (step.done ?? 0), label);
         for (const error of errors) {
-          assert.ok(error instanceof Refused && error.code === step.fails, `${shown}: ${error}`);
-          if (step.gives) checkPresent(error, step.gives, shown);
+          assert.ok(error instanceof Refused && error.code === step.fails, `${label}: ${error}`);
+          if (step.gives) checkCurrentItem(error, step.gives, label);
         }
         continue;
       }
-      const late = AbortSignal.timeout((step.within ?? 600) * 1_000);
-      const isLate = once(late, "abort").then(() => assert.fail(`too late: ${shown}`));
-      for (const found of await Promise.race([Promise.all(runs), isLate])) {
+      const timeout = AbortSignal.timeout((step.within ?? 600) * 1_000);
+      const timedOut = once(timeout, "abort").then(() => assert.fail(`timed out: ${label}`));
+      for (const actual of await Promise.race([Promise.all(runs), timedOut])) {
         const { is, after, ...gives } = step.gives ?? {};
-        if (Object.keys(gives).length > 0) assert.deepEqual(found, expected(gives), shown);
+        if (Object.keys(gives).length > 0) assert.deepEqual(actual, expected(gives), label);
       }
     }
   });
 }
 
-test("who forgets a sort key is told how to write one", async () => {
+test("a missing sort key error shows the key syntax", async () => {
   const orders = client.table("orders");
   for (const call of [
     () => orders.get("ada"),
@@ -137,19 +141,19 @@ test("who forgets a sort key is told how to write one", async () => {
   }
 });
 
-test("a value that is too large fails alone", async () => {
+test("an oversized value does not fail the batch", async () => {
   await client.makeTable("roomy", { reconciler: "lww", max_value_bytes: "16MiB" });
   const put = (table: string, key: string, mebibytes: number) => ({
     put: { table, key, value: new Uint8Array(mebibytes * 1024 * 1024) },
   });
-  const answers = await client.batch([
+  const responses = await client.batch([
     put("profiles", "before", 0),
     put("profiles", "large", 2),
     put("profiles", "larger", 3),
     put("roomy", "huge", 13),
     put("profiles", "after", 0),
   ]);
-  const codes = answers.map((answer) => (answer instanceof Refused ? answer.code : ""));
+  const codes = responses.map((response) => (response instanceof Refused ? response.code : ""));
   assert.deepEqual(codes, ["", "too_large", "too_large", "", ""]);
   assert.ok((await client.table("profiles").get("after")).exists);
   assert.equal((await client.table<Uint8Array>("roomy").get("huge")).value?.length, 13 << 20);
@@ -158,64 +162,71 @@ test("a value that is too large fails alone", async () => {
   await assert.rejects(client.table("roomy").get("huge"), { code: "no_such_table" });
 });
 
-test("a list is shown page by page, forth and back", async () => {
+test("pagination works in both directions", async () => {
   const orders = client.table<string>("orders");
-  const numbers = Array.from({ length: 10 }, (_, at) => `0${at}`);
+  const numbers = Array.from({ length: 10 }, (_, index) => `0${index}`);
   await Promise.all(numbers.map((number) => orders.put(["pages", number], number)));
   for (const reverse of [false, true]) {
-    const wanted = reverse ? numbers.slice(1, 9).reverse() : numbers.slice(1, 9);
-    const show = async (cursor?: string) => {
+    const expected = reverse ? numbers.slice(1, 9).reverse() : numbers.slice(1, 9);
+    const fetchPage = async (cursor?: string) => {
       const options = { start: "01", end: "09", reverse, size: 3, cursor };
       const { entries, ...cursors } = await orders.page("pages", options);
       return { ...cursors, values: entries.map(({ value }) => value) };
     };
-    const first = await show();
-    const second = await show(first.next);
-    const third = await show(second.next);
+    const first = await fetchPage();
+    const second = await fetchPage(first.next);
+    const third = await fetchPage(second.next);
     assert.deepEqual(
       [first, second, third].flatMap(({ values }) => values),
-      wanted,
+      expected,
     );
     assert.deepEqual([first.previous, third.next], [undefined, undefined]);
-    const back = await show(third.previous);
+    const back = await fetchPage(third.previous);
     assert.deepEqual(back.values, second.values);
-    const start = await show(back.previous);
+    const start = await fetchPage(back.previous);
     assert.deepEqual([start.values, start.previous], [first.values, undefined]);
-    const forth = await show(start.next);
-    assert.deepEqual(forth.values, second.values);
-    assert.deepEqual((await show(forth.next)).values, third.values);
+    const forward = await fetchPage(start.next);
+    assert.deepEqual(forward.values, second.values);
+    assert.deepEqual((await fetchPage(forward.next)).values, third.values);
   }
   assert.equal((await orders.page(undefined, { size: 4 })).entries.length, 4);
 });
 
-/** Checks what a refusal says of the item. */
-function checkPresent(error: Refused, gives: Gives, shown: string): void {
-  assert.ok(error instanceof PreconditionFailed, shown);
+/** Checks the current item that a failed precondition reports. */
+function checkCurrentItem(error: Refused, gives: Expectation, label: string): void {
+  assert.ok(error instanceof PreconditionFailed, label);
   checkVersion(error, gives);
   const { is, after, ...rest } = gives;
   if (Object.keys(rest).length === 0) return;
-  assert.ok(error.item, shown);
-  assert.deepEqual(found(error.item.versions, rest), expected(rest), shown);
+  assert.ok(error.item, label);
+  assert.deepEqual(actual(error.item.versions, rest), expected(rest), label);
 }
 
-function checkVersion({ etag, version }: Pick<Written, "etag" | "version">, gives: Gives): void {
-  if (gives.is) assert.deepEqual({ etag, version }, kept.get(gives.is));
+function checkVersion(
+  { etag, version }: Pick<Written, "etag" | "version">,
+  gives: Expectation,
+): void {
+  if (gives.is) assert.deepEqual({ etag, version }, saved.get(gives.is));
   if (gives.after) {
-    const before = kept.get(gives.after);
+    const before = saved.get(gives.after);
     assert.ok((version ?? 0) > (before?.version ?? 0));
     assert.notEqual(etag, before?.etag);
   }
 }
 
-/** Keeps tag and version of what was read or written, if the step says so, and checks them. */
-function keep<W extends Item<unknown> | Written>(one: W, { keep }: Call, gives: Gives = {}): W {
-  const { etag, version } = one;
-  if (keep) kept.set(keep, { etag, version });
-  checkVersion(one, gives);
-  return one;
+/** Checks a result's ETag and version, and saves them if the step has `keep`. */
+function keep<W extends Item<unknown> | Written>(
+  outcome: W,
+  { keep }: Call,
+  gives: Expectation = {},
+): W {
+  const { etag, version } = outcome;
+  if (keep) saved.set(keep, { etag, version });
+  checkVersion(outcome, gives);
+  return outcome;
 }
 
-/** Does a step, and returns what it found in the form of `expected`. */
+/** Executes a step and returns its result in the format of `expected`. */
 async function run(step: Step, suffix: string): Promise<unknown> {
   if (step.kill) return cluster.node(step.kill).kill();
   if (step.pause) return cluster.node(step.pause).pause();
@@ -230,20 +241,22 @@ async function run(step: Step, suffix: string): Promise<unknown> {
     case "get": {
       const { versions, expires } = keep(await table.get(keyIn(call)), call, step.gives);
       if (step.gives?.expires !== undefined) return expires?.getTime();
-      return found(versions, step.gives);
+      return actual(versions, step.gives);
     }
     case "put": {
       const options = {
         expires,
         idempotencyKey: call.idempotency_key,
         ifAbsent: call.if_absent,
-        ifMatch: call.if_match && kept.get(call.if_match)?.etag,
+        ifMatch: call.if_match && saved.get(call.if_match)?.etag,
         version: true,
       } as const;
       return keep(await table.put(keyIn(call), valueIn(call), options), call, step.gives);
     }
     case "delete":
-      return table.delete(keyIn(call), { ifMatch: call.if_match && kept.get(call.if_match)?.etag });
+      return table.delete(keyIn(call), {
+        ifMatch: call.if_match && saved.get(call.if_match)?.etag,
+      });
     case "update":
       return lists.update(keyIn(call), (value = []) => union([value, [call.add + suffix]]), {
         fold: union,
@@ -268,13 +281,13 @@ async function run(step: Step, suffix: string): Promise<unknown> {
   }
 }
 
-function found(versions: readonly unknown[], gives: Gives = {}): unknown {
+function actual(versions: readonly unknown[], gives: Expectation = {}): unknown {
   if (gives.siblings) return [...versions].map((value) => JSON.stringify(value)).sort();
   assert.ok(versions.length < 2, `there are ${versions.length} versions`);
   return gives.entries === undefined ? versions[0] : (versions[0] as unknown[]).length;
 }
 
-async function list(call: Call, gives: Gives = {}): Promise<unknown> {
+async function list(call: Call, gives: Expectation = {}): Promise<unknown> {
   const { page, prefix, start, end, reverse } = call;
   const partition = call.key === undefined ? undefined : bytes(call.key);
   const entries = client.table(call.table).list(partition, { page, prefix, start, end, reverse });
@@ -285,33 +298,35 @@ async function list(call: Call, gives: Gives = {}): Promise<unknown> {
 
 async function batch({ table, puts, gets = [] }: Call): Promise<unknown> {
   if (puts === undefined) {
-    const answers = await client.batch(gets.map((key) => ({ get: { table, key } })));
-    return answers.map((answer) => (answer instanceof Refused ? answer : (answer.value ?? null)));
+    const responses = await client.batch(gets.map((key) => ({ get: { table, key } })));
+    return responses.map((response) =>
+      response instanceof Refused ? response : (response.value ?? null),
+    );
   }
-  const asks = Array.from({ length: puts }, (_, at) => ({
-    put: { table, key: `${at}`, value: at },
+  const requests = Array.from({ length: puts }, (_, index) => ({
+    put: { table, key: `${index}`, value: index },
   }));
-  const answers = await client.batch(asks);
-  return answers.filter((answer) => !(answer instanceof Refused)).length;
+  const responses = await client.batch(requests);
+  return responses.filter((response) => !(response instanceof Refused)).length;
 }
 
-async function changes(name: string, gives: Gives = {}): Promise<unknown> {
+async function changes(name: string, gives: Expectation = {}): Promise<unknown> {
   const table = client.table(name);
   const seen = { keys: new Set<Key>(), deleted: new Set<Key>() };
   let cursor = cursors.get(name) ?? (await table.cursor());
-  const wanted = (gives.keys ?? gives.deleted ?? []).length;
-  // A reader follows one owner, which may not have heard of them yet.
-  const patience = { wait: "30s", signal: AbortSignal.timeout(60_000) };
-  for await (const change of table.changes({ cursor, ...(wanted > 0 ? patience : {}) })) {
+  const expectedCount = (gives.keys ?? gives.deleted ?? []).length;
+  // The change feed reads from one primary, which may lag.
+  const longPoll = { wait: "30s", signal: AbortSignal.timeout(60_000) };
+  for await (const change of table.changes({ cursor, ...(expectedCount > 0 ? longPoll : {}) })) {
     seen[change.deleted ? "deleted" : "keys"].add(change.key);
     cursor = change.cursor;
-    if (seen.keys.size + seen.deleted.size === wanted) break;
+    if (seen.keys.size + seen.deleted.size === expectedCount) break;
   }
   cursors.set(name, cursor);
   return { keys: [...seen.keys].sort(), deleted: [...seen.deleted].sort() };
 }
 
-function expected(gives: Gives): unknown {
+function expected(gives: Expectation): unknown {
   if (gives.absent) return undefined;
   if (gives.expires !== undefined) return gives.expires ? Date.parse(gives.expires) : undefined;
   if (gives.base64 !== undefined) return new Uint8Array(Buffer.from(gives.base64, "base64"));
@@ -334,6 +349,8 @@ function valueIn({ json, text, base64 }: Call): unknown {
   return text ?? (base64 === undefined ? json : bytes({ base64 }));
 }
 
-function bytes(said: Bytes): KeyPart {
-  return typeof said === "string" ? said : new Uint8Array(Buffer.from(said.base64, "base64"));
+function bytes(encoded: Bytes): KeyPart {
+  return typeof encoded === "string"
+    ? encoded
+    : new Uint8Array(Buffer.from(encoded.base64, "base64"));
 }

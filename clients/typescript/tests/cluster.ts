@@ -1,4 +1,4 @@
-// Nodes of kinfold as processes of their own, which can be killed and started again.
+// A multi-process test cluster whose nodes can be killed, paused and restarted.
 
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
@@ -10,10 +10,10 @@ import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
-const BUILT = fileURLToPath(new URL("../../../target/debug/kinfold", import.meta.url));
-const PROGRAM = process.env.KINFOLD_BIN ?? BUILT;
-/** Milliseconds for what takes a moment, also on a machine that is busy with something else. */
-const PATIENCE_MS = 120_000;
+const DEFAULT_BINARY = fileURLToPath(new URL("../../../target/debug/kinfold", import.meta.url));
+const BINARY = process.env.KINFOLD_BIN ?? DEFAULT_BINARY;
+/** Timeout for waits, generous enough for a heavily loaded machine. */
+const WAIT_TIMEOUT_MS = 120_000;
 
 const running = new Set<ChildProcess>();
 process.on("exit", () => {
@@ -28,35 +28,35 @@ export class Node {
   constructor(
     readonly name: string,
     readonly address: string,
-    readonly folder: string,
+    readonly directory: string,
   ) {
     this.url = `http://${address}`;
   }
 
   async start(): Promise<void> {
-    const log = openSync(join(this.folder, `${this.name}.log`), "a");
-    const node = spawn(PROGRAM, ["serve", "--config", `${this.name}.toml`], {
-      cwd: this.folder,
+    const log = openSync(join(this.directory, `${this.name}.log`), "a");
+    const node = spawn(BINARY, ["serve", "--config", `${this.name}.toml`], {
+      cwd: this.directory,
       stdio: ["ignore", log, log],
     });
     running.add(node);
     this.#process = node;
     await eventually(`${this.name} is ready`, async () => {
-      return hasEnded(node) || (await fetch(`${this.url}/readyz`)).ok;
+      return hasExited(node) || (await fetch(`${this.url}/readyz`)).ok;
     });
-    if (hasEnded(node)) throw new Error(`${this.name} ended:\n${this.log()}`);
+    if (hasExited(node)) throw new Error(`${this.name} exited:\n${this.log()}`);
   }
 
-  /** Ends the node without giving it time for anything. */
+  /** Kills the node with SIGKILL. */
   async kill(): Promise<void> {
     const node = this.#process;
     if (!node || !running.delete(node)) return;
-    const ended = once(node, "exit");
+    const exited = once(node, "exit");
     node.kill("SIGKILL");
-    await ended;
+    await exited;
   }
 
-  /** Has the node hang: it takes connections and says nothing. */
+  /** Pauses the node with SIGSTOP. It still accepts connections but does not respond. */
   pause(): void {
     this.#process?.kill("SIGSTOP");
   }
@@ -66,18 +66,18 @@ export class Node {
   }
 
   log(): string {
-    return readFileSync(join(this.folder, `${this.name}.log`), "utf8").slice(-2_000);
+    return readFileSync(join(this.directory, `${this.name}.log`), "utf8").slice(-2_000);
   }
 }
 
-function hasEnded({ exitCode, signalCode }: ChildProcess): boolean {
+function hasExited({ exitCode, signalCode }: ChildProcess): boolean {
   return exitCode !== null || signalCode !== null;
 }
 
 export class Cluster {
   constructor(
     readonly nodes: readonly Node[],
-    readonly folder: string,
+    readonly directory: string,
   ) {}
 
   get urls(): string[] {
@@ -85,37 +85,41 @@ export class Cluster {
   }
 
   node(name: string): Node {
-    const found = this.nodes.find((node) => node.name === name);
-    if (!found) throw new Error(`there is no node ${name}`);
-    return found;
+    const result = this.nodes.find((node) => node.name === name);
+    if (!result) throw new Error(`there is no node ${name}`);
+    return result;
   }
 
   async stop(): Promise<void> {
     await Promise.all(this.nodes.map((node) => node.kill()));
-    await rm(this.folder, { recursive: true, force: true });
+    await rm(this.directory, { recursive: true, force: true });
   }
 }
 
-/** Starts nodes called a, b and so on. `config` is what their files say besides who they are. */
+/** Starts nodes named a, b and so on. `config` is appended to each node's config file. */
 export async function startCluster(count: number, config: string): Promise<Cluster> {
-  if (!existsSync(PROGRAM)) {
-    throw new Error(`there is no ${PROGRAM}: build it, or say in KINFOLD_BIN where it is`);
+  if (!existsSync(BINARY)) {
+    throw new Error(`${BINARY} not found: build it or set KINFOLD_BIN`);
   }
-  const folder = await mkdtemp(join(tmpdir(), "kinfold-typescript-"));
+  const directory = await mkdtemp(join(tmpdir(), "kinfold-typescript-"));
   const addresses = await freeAddresses(count);
-  const nodes = addresses.map((address, at) => new Node("abcdefgh".charAt(at), address, folder));
+  const nodes = addresses.map(
+    (address, index) => new Node("abcdefgh".charAt(index), address, directory),
+  );
   for (const { name, address } of nodes) {
     const seeds = JSON.stringify(count === 1 ? [] : addresses);
     const node = `[node]\nname = "${name}"\nlisten = "${address}"\ndata_dir = "${name}"\nseeds = ${seeds}\n`;
-    await writeFile(join(folder, `${name}.toml`), `${node}\n${config}`);
+    await writeFile(join(directory, `${name}.toml`), `${node}\n${config}`);
   }
-  const cluster = new Cluster(nodes, folder);
+  const cluster = new Cluster(nodes, directory);
   try {
     await Promise.all(nodes.map((node) => node.start()));
     await eventually("every node has its data", async () => {
-      const answers = await Promise.all(cluster.urls.map((url) => fetch(`${url}/v1/cluster`)));
-      const states = (await Promise.all(answers.map((answer) => answer.json()))) as State[];
-      return states.every((state) => isWhole(state, count));
+      const responses = await Promise.all(cluster.urls.map((url) => fetch(`${url}/v1/cluster`)));
+      const states = (await Promise.all(
+        responses.map((response) => response.json()),
+      )) as ClusterStatus[];
+      return states.every((state) => isHealthy(state, count));
     });
   } catch (error) {
     await cluster.stop();
@@ -124,19 +128,19 @@ export async function startCluster(count: number, config: string): Promise<Clust
   return cluster;
 }
 
-interface State {
+interface ClusterStatus {
   members: { status: string }[];
   under_replicated: number;
   /** Problems of strict tables, if there are such tables. */
   strict?: { says: string[] };
 }
 
-function isWhole({ members, under_replicated, strict }: State, count: number): boolean {
+function isHealthy({ members, under_replicated, strict }: ClusterStatus, count: number): boolean {
   const up = members.filter(({ status }) => status === "up");
   return up.length === count && under_replicated === 0 && !strict?.says.length;
 }
 
-/** Tables as a config file has them. */
+/** Formats table definitions as TOML. */
 export function tables(definitions: Record<string, Record<string, unknown>>): string {
   return Object.entries(definitions)
     .map(([name, settings]) => {
@@ -148,32 +152,34 @@ export function tables(definitions: Record<string, Record<string, unknown>>): st
     .join("\n");
 }
 
-/** Waits until it is so. What fails on the way is tried again. */
-export async function eventually(what: string, isSo: () => Promise<boolean>): Promise<void> {
-  const end = Date.now() + PATIENCE_MS;
+/** Polls until `condition` holds, retrying after errors. */
+export async function eventually(
+  description: string,
+  condition: () => Promise<boolean>,
+): Promise<void> {
+  const deadline = Date.now() + WAIT_TIMEOUT_MS;
   let reason: unknown;
-  while (Date.now() < end) {
+  while (Date.now() < deadline) {
     try {
-      if (await isSo()) return;
+      if (await condition()) return;
     } catch (error) {
       reason = error;
     }
     await sleep(50);
   }
-  throw new Error(`it never came to be that ${what}`, { cause: reason });
+  throw new Error(`timed out waiting until ${description}`, { cause: reason });
 }
 
-/** Below the ports that systems give to outgoing connections, so that a node finds its own free when
- * it starts again. */
+/** A range below the ephemeral ports, so that a node's port is still free when it restarts. */
 const PORTS = { from: 20_000, count: 12_000 };
 
 export async function freeAddresses(count: number): Promise<string[]> {
-  const found = new Set<string>();
-  while (found.size < count) {
+  const result = new Set<string>();
+  while (result.size < count) {
     const port = PORTS.from + Math.floor(Math.random() * PORTS.count);
-    if (await isFree(port)) found.add(`127.0.0.1:${port}`);
+    if (await isFree(port)) result.add(`127.0.0.1:${port}`);
   }
-  return [...found];
+  return [...result];
 }
 
 function isFree(port: number): Promise<boolean> {

@@ -1,20 +1,19 @@
-// Which endpoint is asked. Scouts and the clock are played.
+// Tests endpoint selection with mock ring responses and a virtual clock.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-
-import type { Loss } from "../src/exchange.js";
 import { Nodes } from "../src/nodes.js";
 import type { Reply } from "../src/replies.js";
+import type { TransportFailure } from "../src/transport.js";
 
-const LOST: Loss = { reason: "refused", wasSent: false };
+const UNREACHABLE: TransportFailure = { reason: "refused", wasSent: false };
 
-function reply(status: number, said: unknown): Reply {
-  const body = new TextEncoder().encode(JSON.stringify(said));
+function reply(status: number, fields: unknown): Reply {
+  const body = new TextEncoder().encode(JSON.stringify(fields));
   return { status, headers: new Headers(), body, mayBeStored: false };
 }
 
-/** One partition, so that every item has these owners. */
+/** Builds a single-partition ring, so that all items have the given primaries. */
 function ring(node: string, owners: string): Reply {
   const nodes = ["a", "b", "c", "d"].map((node) => ({ node, address: `${node}.internal:1` }));
   return reply(200, {
@@ -25,117 +24,130 @@ function ring(node: string, owners: string): Reply {
   });
 }
 
-/** Endpoints `http://1` and so on, of nodes that answer so. */
-function world(answers: Record<string, Reply | Loss>) {
-  const asked: string[] = [];
+/** Creates endpoints that return the given responses to ring requests. */
+function simulation(responses: Record<string, Reply | TransportFailure>) {
+  const requested: string[] = [];
   const clock = { now: 0 };
-  const urls = Object.keys(answers);
+  const urls = Object.keys(responses);
   const nodes = new Nodes(
     urls,
     async (url) => {
-      asked.push(url);
-      return answers[url] ?? LOST;
+      requested.push(url);
+      return responses[url] ?? UNREACHABLE;
     },
     () => clock.now,
   );
   const order = () => nodes.order(["t", "k"]).map(({ url }) => url);
-  return { nodes, asked, clock, order, answers };
+  return { nodes, requested, clock, order, responses };
 }
 
-test("an item is asked of its first owner that is an endpoint", async () => {
-  const { nodes, order } = world({
+test("a request routes to the first primary among the endpoints", async () => {
+  const { nodes, order } = simulation({
     1: ring("a", "dcba"),
     2: ring("b", "dcba"),
     3: ring("c", "dcba"),
   });
   assert.deepEqual([order()[0], order()[0], order()[0]], ["1", "2", "3"]);
-  await nodes.look();
+  await nodes.refresh();
   for (let count = 0; count < 3; count++) assert.deepEqual(order(), ["3", "2", "1"]);
   assert.equal(new Set([1, 2, 3].map(() => nodes.order()[0]?.url)).size, 3);
 });
 
-test("a node that does not answer is asked last, until it answers a scout", async () => {
-  const { nodes, asked, clock, order, answers } = world({ 1: ring("a", "ab"), 2: ring("b", "ab") });
-  await nodes.look();
+test("a failed endpoint is tried last until a refresh succeeds", async () => {
+  const { nodes, requested, clock, order, responses } = simulation({
+    1: ring("a", "ab"),
+    2: ring("b", "ab"),
+  });
+  await nodes.refresh();
   const [first] = nodes.order(["t", "k"]);
   assert.ok(first?.url === "1");
-  nodes.failed(first);
-  answers[1] = LOST;
+  nodes.recordFailure(first);
+  responses[1] = UNREACHABLE;
   assert.deepEqual(order(), ["2", "1"]);
-  asked.length = 0;
-  await nodes.look();
-  assert.deepEqual(asked, [], "not at once");
+  requested.length = 0;
+  await nodes.refresh();
+  assert.deepEqual(requested, [], "no immediate refresh");
   clock.now += 1_000;
-  await nodes.look();
-  assert.deepEqual(asked, ["1", "2"], "the other one may know new owners");
+  await nodes.refresh();
+  assert.deepEqual(requested, ["1", "2"], "the healthy node is queried for ring changes");
   clock.now += 1_000;
-  await nodes.look();
-  assert.deepEqual(asked, ["1", "2", "1"], "which it is not asked for every second");
+  await nodes.refresh();
+  assert.deepEqual(requested, ["1", "2", "1"], "the healthy node is queried only once");
   assert.deepEqual(order(), ["2", "1"]);
-  answers[1] = ring("a", "ab");
+  responses[1] = ring("a", "ab");
   clock.now += 1_000;
-  await nodes.look();
+  await nodes.refresh();
   assert.deepEqual(order(), ["1", "2"]);
 });
 
-test("an endpoint that failed once may be another node by now", async () => {
-  const { nodes, clock, order, answers } = world({ 1: ring("a", "bac"), 2: ring("b", "bac") });
-  await nodes.look();
+test("an endpoint can change its node after a failure", async () => {
+  const { nodes, clock, order, responses } = simulation({
+    1: ring("a", "bac"),
+    2: ring("b", "bac"),
+  });
+  await nodes.refresh();
   const [first] = nodes.order(["t", "k"]);
   assert.ok(first?.url === "2");
-  nodes.failed(first);
-  nodes.answered(first);
-  answers[2] = ring("c", "bac");
+  nodes.recordFailure(first);
+  nodes.recordResponse(first);
+  responses[2] = ring("c", "bac");
   clock.now += 1_000;
-  await nodes.look();
+  await nodes.refresh();
   assert.deepEqual(order(), ["1", "2"]);
 });
 
-test("owners are looked up now and then", async () => {
-  const { nodes, asked, clock, order, answers } = world({ 1: ring("a", "ab"), 2: ring("b", "ab") });
-  await nodes.look();
-  await nodes.look();
-  assert.equal(asked.length, 2);
-  answers[1] = ring("a", "ba");
-  answers[2] = ring("b", "ba");
+test("the ring is refreshed periodically", async () => {
+  const { nodes, requested, clock, order, responses } = simulation({
+    1: ring("a", "ab"),
+    2: ring("b", "ab"),
+  });
+  await nodes.refresh();
+  await nodes.refresh();
+  assert.equal(requested.length, 2);
+  responses[1] = ring("a", "ba");
+  responses[2] = ring("b", "ba");
   clock.now += 60_000;
-  await nodes.look();
-  assert.equal(asked.length, 3);
+  await nodes.refresh();
+  assert.equal(requested.length, 3);
   assert.deepEqual(order(), ["2", "1"]);
 });
 
-test("where the ring cannot be had, any endpoint will do, and it is not asked for again", async () => {
+test("without a ring, routing is round-robin and refreshes stop", async () => {
   const html = reply(200, "<html>");
-  const { nodes, asked, clock, order } = world({ 1: reply(403, {}), 2: reply(404, {}), 3: html });
-  await nodes.look();
+  const { nodes, requested, clock, order } = simulation({
+    1: reply(403, {}),
+    2: reply(404, {}),
+    3: html,
+  });
+  await nodes.refresh();
   clock.now += 600_000;
-  await nodes.look();
-  assert.equal(asked.length, 3);
+  await nodes.refresh();
+  assert.equal(requested.length, 3);
   assert.deepEqual([order()[0], order()[0], order()[0]], ["1", "2", "3"]);
 });
 
-test("a program that is done waits for no scout", async () => {
-  const asked: string[] = [];
+test("a pending refresh does not delay process exit", async () => {
+  const requested: string[] = [];
   const nodes = new Nodes(["1", "2"], (url, _, signal) => {
-    asked.push(url);
+    requested.push(url);
     if (url === "1") return Promise.resolve(ring("a", "ab"));
     return new Promise((_, reject) =>
       signal.addEventListener("abort", () => reject(signal.reason)),
     );
   });
-  const back = nodes.look();
+  const refreshed = nodes.refresh();
   const alive = setInterval(() => {}, 1_000);
-  nodes.rest();
-  await back;
+  nodes.onCallEnd();
+  await refreshed;
   clearInterval(alive);
-  assert.equal(nodes.endpoints[1]?.silentSince, undefined, "nobody knows");
-  void nodes.look();
-  nodes.rest();
-  assert.deepEqual(asked, ["1", "2", "2"]);
+  assert.equal(nodes.endpoints[1]?.silentSince, undefined, "an aborted refresh is not a failure");
+  void nodes.refresh();
+  nodes.onCallEnd();
+  assert.deepEqual(requested, ["1", "2", "2"]);
 });
 
 test("one endpoint needs no ring", async () => {
-  const { nodes, asked } = world({ 1: ring("a", "a") });
-  await nodes.look();
-  assert.equal(asked.length, 0);
+  const { nodes, requested } = simulation({ 1: ring("a", "a") });
+  await nodes.refresh();
+  assert.equal(requested.length, 0);
 });

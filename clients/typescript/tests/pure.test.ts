@@ -1,32 +1,32 @@
-// The parts that ask nobody.
+// Unit tests of the functions that perform no I/O.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { fitting } from "../src/batch.js";
+import { batchSize } from "../src/batch.js";
 import { fromBase64, toBase64 } from "../src/bytes.js";
-import { spanMs } from "../src/changes.js";
+import { durationMs } from "../src/changes.js";
 import { authorization, toEndpoints } from "../src/endpoints.js";
 import { Client } from "../src/index.js";
 import { elements, members } from "../src/json.js";
 import { itemPath, type Key, query } from "../src/keys.js";
-import { freshKey } from "../src/options.js";
-import { isPassing, retryAfterMs } from "../src/plan.js";
+import { newIdempotencyKey } from "../src/options.js";
+import { isRetryable, retryAfterMs } from "../src/retry.js";
 import { partition } from "../src/ring.js";
 import { decode, encode } from "../src/values.js";
 
-test("items are in the partitions where nodes look for them", () => {
+test("partitioning matches the server", () => {
   // int.from_bytes(hashlib.md5(table + b"\0" + key).digest(), "big") * partitions >> 128
-  const known = [
+  const vectors = [
     ["raw", "note", [0, 0, 16, 4135]],
     ["carts", "ada", [0, 1, 168, 43061]],
     ["carts", "ü/日本", [0, 0, 119, 30572]],
     ["orders", Uint8Array.of(0, 255, 254), [0, 0, 1, 327]],
     ["a", "", [0, 0, 65, 16708]],
   ] as const;
-  for (const [table, key, partitions] of known) {
-    const found = [1, 2, 256, 65_536].map((count) => partition([table, key], count));
-    assert.deepEqual(found, partitions, table);
+  for (const [table, key, partitions] of vectors) {
+    const result = [1, 2, 256, 65_536].map((count) => partition([table, key], count));
+    assert.deepEqual(result, partitions, table);
   }
 });
 
@@ -37,7 +37,7 @@ test("every byte of a key survives the path", () => {
   const encoded = path.slice("/v1/tables/t/items/".length);
   const read = encoded.replace(/%(..)/g, (_, hex) => String.fromCharCode(Number.parseInt(hex, 16)));
   assert.deepEqual(
-    Uint8Array.from(read, (one) => one.charCodeAt(0)),
+    Uint8Array.from(read, (element) => element.charCodeAt(0)),
     all,
   );
 
@@ -52,23 +52,24 @@ test("every byte of a key survives the path", () => {
   );
 });
 
-test("keys that would reach another item are refused", () => {
+test("invalid keys and dot segments are rejected", () => {
   const dots = [".", "..", new Uint8Array([0x2e]), ["a", ".."], [".", "a"]] as Key[];
-  for (const key of dots) assert.throws(() => itemPath("t", key), /the way up/);
-  assert.throws(() => itemPath("..", "a"), /the way up/);
+  for (const key of dots) assert.throws(() => itemPath("t", key), /dot segments/);
+  assert.throws(() => itemPath("..", "a"), /dot segments/);
   assert.throws(() => itemPath("t", "\ud800"), /surrogate/);
   for (const key of [17, undefined, null, ["a", 1], ["a", "b", "c"], {}]) {
     assert.throws(() => itemPath("t", key as Key), /text or bytes/);
   }
 });
 
-test("only answers that may be others in a moment are asked for again", () => {
-  const repeated = [429, 502, 503, 504];
-  for (const status of repeated) assert.ok(isPassing(status), `${status}`);
+test("only transient errors are retried", () => {
+  const retryable = [429, 502, 503, 504];
+  for (const status of retryable) assert.ok(isRetryable(status), `${status}`);
   for (const status of [200, 204, 300, 304, 400, 401, 403, 404, 408, 409, 422, 500, 507]) {
-    assert.ok(!isPassing(status), `${status}`);
+    assert.ok(!isRetryable(status), `${status}`);
   }
-  const wait = (said: string) => retryAfterMs({ headers: new Headers({ "retry-after": said }) });
+  const wait = (header: string) =>
+    retryAfterMs({ headers: new Headers({ "retry-after": header }) });
   assert.deepEqual(
     ["2", "0", "3600", "Tue, 22 Dec 2026 18:00:00 GMT", "-1"].map(wait),
     [2_000, 0, 5_000, 0, 0],
@@ -76,7 +77,7 @@ test("only answers that may be others in a moment are asked for again", () => {
   assert.equal(retryAfterMs({ headers: new Headers() }), 0);
 });
 
-test("values come back as they were written", () => {
+test("values round-trip", () => {
   for (const value of [{ a: [1, null] }, [], "", "text", 7, null, false, Uint8Array.of(0, 255)]) {
     const { body, contentType } = encode(value);
     const bytes = typeof body === "string" ? new TextEncoder().encode(body) : body;
@@ -94,7 +95,7 @@ test("values come back as they were written", () => {
   });
 });
 
-test("what JSON would lose without a word is refused", () => {
+test("values that JSON would silently lose are rejected", () => {
   const lossy = [undefined, () => 1, new Set([1]), { a: new Map() }, [Number.NaN], 1n];
   for (const value of [...lossy, Promise.resolve(1), { a: Uint8Array.of(1) }]) {
     assert.throws(() => encode(value), TypeError);
@@ -103,7 +104,7 @@ test("what JSON would lose without a word is refused", () => {
   assert.equal(encode({ at: new Date(0) }).body, '{"at":"1970-01-01T00:00:00.000Z"}');
 });
 
-test("JSON is taken apart without a change", () => {
+test("splitting JSON preserves the source text", () => {
   const big = '{"a\\"]": 12345678901234567890.10, "b" : [ "x\\\\", {"c":[]} , null ],"":"}"}';
   assert.deepEqual(
     [...members(big)],
@@ -117,7 +118,7 @@ test("JSON is taken apart without a change", () => {
   assert.deepEqual([elements("[]"), elements(" [ ] "), [...members("{ }")]], [[], [], []]);
 });
 
-test("whatever JSON it is, it is taken apart as JSON.parse reads it", () => {
+test("splitting random JSON agrees with JSON.parse", () => {
   let seed = 1;
   const pick = (count: number) => {
     seed = (seed * 48_271) % 2_147_483_647;
@@ -137,25 +138,25 @@ test("whatever JSON it is, it is taken apart as JSON.parse reads it", () => {
     const array = [value(0), value(0)];
     const object = { [text()]: value(0), b: value(0) };
     assert.deepEqual(
-      elements(JSON.stringify(array, null, space)).map((one) => JSON.parse(one)),
+      elements(JSON.stringify(array, null, space)).map((element) => JSON.parse(element)),
       array,
     );
-    const found = [...members(JSON.stringify(object, null, space))];
+    const result = [...members(JSON.stringify(object, null, space))];
     assert.deepEqual(
-      Object.fromEntries(found.map(([name, one]) => [name, JSON.parse(one)])),
+      Object.fromEntries(result.map(([name, element]) => [name, JSON.parse(element)])),
       object,
     );
   }
 });
 
-test("endpoints are read as people write them", () => {
+test("endpoints are normalized and validated", () => {
   assert.deepEqual(toEndpoints("http://a:1/, b:2,https://c/store/ , http://a:1"), [
     "http://a:1",
     "http://b:2",
     "https://c/store",
   ]);
   assert.deepEqual(toEndpoints(["http://[::1]:8101"]), ["http://[::1]:8101"]);
-  for (const wrong of [
+  for (const invalid of [
     "",
     "a",
     "localhost",
@@ -165,42 +166,42 @@ test("endpoints are read as people write them", () => {
     "http://a:1?b",
     "http://a:x",
   ]) {
-    assert.throws(() => toEndpoints(wrong), /is no endpoint/, wrong);
+    assert.throws(() => toEndpoints(invalid), /invalid endpoint/, invalid);
   }
-  assert.throws(() => toEndpoints([]), /there is no endpoint/);
-  assert.throws(() => new Client(undefined as unknown as string), /there is no endpoint/);
+  assert.throws(() => toEndpoints([]), /no endpoints given/);
+  assert.throws(() => new Client(undefined as unknown as string), /no endpoints given/);
 });
 
-test("keys are shown as the cluster wants them", () => {
+test("access keys are validated and sent as bearer tokens", () => {
   assert.deepEqual(authorization(" kf_a_b\n"), { authorization: "Bearer kf_a_b" });
   assert.deepEqual(authorization(undefined), {});
   assert.deepEqual(authorization(""), {});
-  for (const wrong of ["secret", "kf_ä", "kf_a b"])
-    assert.throws(() => authorization(wrong), /no key/);
+  for (const invalid of ["secret", "kf_ä", "kf_a b"])
+    assert.throws(() => authorization(invalid), /invalid access key/);
 });
 
-test("batches are as large as nodes take them", () => {
+test("the batch size respects the server's limits", () => {
   const limit = 8 * 1024 * 1024;
-  assert.equal(fitting(Array(2_000).fill(1)), 1_000);
+  assert.equal(batchSize(Array(2_000).fill(1)), 1_000);
   assert.deepEqual(
-    [fitting([limit + 1, 1]), fitting([1, limit]), fitting([1, limit - 3, 1]), fitting([])],
+    [batchSize([limit + 1, 1]), batchSize([1, limit]), batchSize([1, limit - 3, 1]), batchSize([])],
     [1, 1, 2, 0],
   );
 });
 
-test("bytes are written as base64, however many they are", () => {
-  const bytes = Uint8Array.from({ length: 300_000 }, (_, at) => at % 251);
+test("base64 handles large inputs", () => {
+  const bytes = Uint8Array.from({ length: 300_000 }, (_, index) => index % 251);
   assert.equal(toBase64(bytes), Buffer.from(bytes).toString("base64"));
   assert.deepEqual(fromBase64(toBase64(bytes)), bytes);
 });
 
-test("writes have names of their own, also where there is no crypto", () => {
+test("idempotency keys are unique without the crypto API", () => {
   const uuid = /^[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}$/;
   const { crypto } = globalThis;
-  assert.match(freshKey(), uuid);
+  assert.match(newIdempotencyKey(), uuid);
   Object.defineProperty(globalThis, "crypto", { value: undefined, configurable: true });
   try {
-    const keys = Array.from({ length: 1_000 }, freshKey);
+    const keys = Array.from({ length: 1_000 }, newIdempotencyKey);
     for (const key of keys) assert.match(key, uuid);
     assert.equal(new Set(keys).size, keys.length);
   } finally {
@@ -208,6 +209,9 @@ test("writes have names of their own, also where there is no crypto", () => {
   }
 });
 
-test("a client is more patient than the node that it asks to wait", () => {
-  assert.deepEqual(["30s", "0.5s", "1min", "nonsense"].map(spanMs), [30_000, 500, 60_000, 60_000]);
+test("the long-poll duration is never underestimated", () => {
+  assert.deepEqual(
+    ["30s", "0.5s", "1min", "nonsense"].map(durationMs),
+    [30_000, 500, 60_000, 60_000],
+  );
 });

@@ -1,4 +1,4 @@
-// The example of a shop, while one node after the other dies beneath it and returns.
+// Runs the shop example while nodes crash and restart.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -11,9 +11,9 @@ import { Client } from "../src/index.js";
 import { startCluster, tables } from "./cluster.js";
 
 const SHOP = fileURLToPath(new URL("../../../examples/shop/shop.ts", import.meta.url));
-const customers = Array.from({ length: 60 }, (_, at) => `customer ${at}`);
+const customers = Array.from({ length: 60 }, (_, index) => `customer ${index}`);
 
-test("a shop loses nothing when nodes die", async () => {
+test("the shop loses no writes when nodes crash", async () => {
   const definitions = {
     carts: { reconciler: "or-cart" },
     people: { reconciler: "lww-map" },
@@ -26,16 +26,16 @@ test("a shop loses nothing when nodes die", async () => {
       env: { ...process.env, KINFOLD_ENDPOINT: cluster.urls.join() },
       stdio: ["ignore", "pipe", "inherit"],
     });
-    const ended = once(shop, "exit");
+    const exited = once(shop, "exit");
     const visits: Visit[] = [];
     for await (const line of createInterface(shop.stdout)) {
       visits.push(JSON.parse(line));
-      // The shop goes on meanwhile.
+      // The shop keeps running during these failures.
       if (visits.length === 10) await cluster.node("a").kill();
       if (visits.length === 25) await cluster.node("a").start();
       if (visits.length === 30) await cluster.node("b").kill();
     }
-    assert.deepEqual(await ended, [0, null]);
+    assert.deepEqual(await exited, [0, null]);
     await cluster.node("b").start();
 
     assert.deepEqual(
@@ -43,13 +43,13 @@ test("a shop loses nothing when nodes die", async () => {
       customers,
     );
     const client = new Client(cluster.urls);
-    for (const [at, customer] of customers.entries()) {
+    for (const [index, customer] of customers.entries()) {
       assert.deepEqual(await client.cart("carts").get(customer), {});
       const profile = await client.map("people").get(customer);
       assert.deepEqual(profile, { name: customer, theme: "dark" });
       const orders: unknown[] = [];
       for await (const { value } of client.table("events").list(customer)) orders.push(value);
-      assert.deepEqual(orders, visits[at]?.history);
+      assert.deepEqual(orders, visits[index]?.history);
       assert.deepEqual(orders, [{ apple: 2 }]);
     }
   } finally {

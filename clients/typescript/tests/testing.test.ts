@@ -1,4 +1,4 @@
-// What applications are tested with: see docs/testing.md.
+// Tests `kinfold-client/testing`. See docs/clients.md.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -24,7 +24,7 @@ test("a node for tests has empty tables after a reset", async () => {
   }
 });
 
-test("where there is no program, it says what to do", async () => {
+test("a missing binary error mentions KINFOLD_BIN", async () => {
   const { startNode } = await import("../testing.js");
   await assert.rejects(startNode({ program: "no-such-kinfold" }), /KINFOLD_BIN/);
 });

@@ -1,5 +1,4 @@
-// A client in another thread or process is another client: an answer goes to whoever asked for it.
-// One that was frozen goes on.
+// Tests connection isolation across threads and processes, and recovery after a suspend.
 
 import assert from "node:assert/strict";
 import { fork, spawn } from "node:child_process";
@@ -15,7 +14,7 @@ import { Worker } from "node:worker_threads";
 
 import { Client } from "../src/index.js";
 
-const BUILT = new URL("../dist/index.js", import.meta.url).href;
+const BUNDLE = new URL("../dist/index.js", import.meta.url).href;
 
 test("each thread and each process has connections of its own", async () => {
   // The value of every item is the port that its request came from.
@@ -26,37 +25,37 @@ test("each thread and each process has connections of its own", async () => {
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  const folder = await mkdtemp(join(tmpdir(), "kinfold-workers-"));
-  const program = join(folder, "asks.mjs");
+  const directory = await mkdtemp(join(tmpdir(), "kinfold-workers-"));
+  const program = join(directory, "asks.mjs");
   await writeFile(
     program,
     `import { parentPort } from "node:worker_threads";
-    import { Client } from "${BUILT}";
+    import { Client } from "${BUNDLE}";
     const { value } = await new Client("${url}").table("t").get("k");
     if (parentPort) parentPort.postMessage(value); else process.send(value);`,
   );
   try {
-    const mine = (await new Client(url).table("t").get("k")).value;
+    const parentPort = (await new Client(url).table("t").get("k")).value;
     const others = [...Array(3)].flatMap(() => [new Worker(program), fork(program)]);
-    const theirs = await Promise.all(others.map((other) => once(other, "message")));
-    assert.equal(new Set([mine, ...theirs.flatMap(([port]) => port)]).size, 7);
+    const messages = await Promise.all(others.map((other) => once(other, "message")));
+    assert.equal(new Set([parentPort, ...messages.flatMap(([port]) => port)]).size, 7);
   } finally {
     server.closeAllConnections();
     server.close();
-    await rm(folder, { recursive: true });
+    await rm(directory, { recursive: true });
   }
 });
 
-test("a function that was frozen misses no connection, and writes once", async () => {
-  const asked: string[] = [];
+test("a resumed process recovers from closed connections and writes once", async () => {
+  const methods: string[] = [];
   const server = createServer((request, response) => {
-    asked.push(`${request.method}`);
+    methods.push(`${request.method}`);
     response.setHeader("kinfold-context", "c");
     request.resume().on("end", () => response.end("1"));
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  const program = `import { Client } from "${BUILT}";
+  const program = `import { Client } from "${BUNDLE}";
     const table = new Client("${url}").table("t");
     process.on("message", async () => {
       await Promise.all(["a", "b", "c"].map((key) => table.put(key, 1)));
@@ -66,19 +65,19 @@ test("a function that was frozen misses no connection, and writes once", async (
     stdio: ["ignore", "inherit", "inherit", "ipc"],
   });
   try {
-    const isDone = async () => {
-      const said = await Promise.race([once(frozen, "message"), once(frozen, "exit")]);
-      assert.deepEqual(said, [true, undefined]);
-      assert.deepEqual(asked.splice(0), ["PUT", "PUT", "PUT", "GET"]);
+    const expectSuccess = async () => {
+      const message = await Promise.race([once(frozen, "message"), once(frozen, "exit")]);
+      assert.deepEqual(message, [true, undefined]);
+      assert.deepEqual(methods.splice(0), ["PUT", "PUT", "PUT", "GET"]);
     };
     frozen.send("call");
-    await isDone();
+    await expectSuccess();
     frozen.kill("SIGSTOP");
-    // It hears of the call before it hears that its connections have ended.
+    // Make the child receive the call before it learns that its connections are closed.
     frozen.send("call");
     server.closeIdleConnections();
     frozen.kill("SIGCONT");
-    await isDone();
+    await expectSuccess();
   } finally {
     frozen.kill("SIGKILL");
     server.closeAllConnections();
@@ -86,14 +85,14 @@ test("a function that was frozen misses no connection, and writes once", async (
   }
 });
 
-test("a connection that was forgotten while the program was frozen costs a moment", {
+test("a connection dropped silently during a suspend is retried quickly", {
   timeout: 60_000,
 }, async (context) => {
-  const forgotten = new Set<unknown>();
+  const dropped = new Set<unknown>();
   const keys: unknown[] = [];
   const server = createServer((request, response) => {
     if (request.method === "PUT") keys.push(request.headers["idempotency-key"]);
-    if (forgotten.has(request.socket)) return;
+    if (dropped.has(request.socket)) return;
     response.setHeader("kinfold-context", "c");
     request.resume().on("end", () => response.end("1"));
   });
@@ -105,14 +104,14 @@ test("a connection that was forgotten while the program was frozen costs a momen
     server.close();
   });
   const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  // It would wait for longer than the test may take.
+  // The timeout exceeds the test's, so only suspend detection can trigger the retry.
   const table = new Client(url, { timeoutMs: 120_000 }).table("t");
   await table.get("a");
-  // The connection is free a moment after the answer.
+  // Wait for the connection to return to the pool.
   await sleep(100);
-  for (const socket of sockets) forgotten.add(socket);
+  for (const socket of sockets) dropped.add(socket);
   const later = Date.now() + 3_600_000;
   context.mock.method(Date, "now", () => later);
   await table.put("a", 1);
-  assert.equal(new Set(keys).size, 1, "it is one write, however often it is sent");
+  assert.equal(new Set(keys).size, 1, "all attempts share one idempotency key");
 });

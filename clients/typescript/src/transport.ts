@@ -1,9 +1,9 @@
-// One request to one endpoint.
+// Sends one HTTP request to one endpoint.
 //
-// Promises: it ends in time, or when its caller says so; an answer of any status is a reply, and
-// only the lack of one is a loss.
+// Guarantees: the request ends on timeout or abort. A response of any status yields a `Reply`; only
+// the absence of a response yields a `TransportFailure`.
 
-import { jsonOf, mayBeStored, type Reply } from "./replies.js";
+import { jsonBody, mayBeStored, type Reply } from "./replies.js";
 
 /** The part of the platform's `fetch` that is used here. */
 export type Fetch = (url: string, init: RequestInit) => Promise<Response>;
@@ -16,35 +16,35 @@ export interface Message {
   signal?: AbortSignal | undefined;
 }
 
-/** There was no answer. */
-export interface Loss {
+/** An attempt that failed without a response. */
+export interface TransportFailure {
   reason: string;
-  /** Whether the endpoint may have the request. */
+  /** Whether the endpoint may have received the request. */
   wasSent: boolean;
 }
 
-/** Sends a message, and waits that many milliseconds for all of its answer. */
-export async function exchange(
+/** Sends a request and waits up to `timeoutMs` for the complete response. */
+export async function roundTrip(
   fetch: Fetch,
   endpoint: string,
   message: Message,
   timeoutMs: number,
-): Promise<Reply | Loss> {
+): Promise<Reply | TransportFailure> {
   const { method, path, headers, body, signal } = message;
   signal?.throwIfAborted();
   const controller = new AbortController();
-  const giveUp = () => controller.abort();
-  signal?.addEventListener("abort", giveUp);
-  const timer = setTimeout(giveUp, timeoutMs);
+  const abort = () => controller.abort();
+  signal?.addEventListener("abort", abort);
+  const timer = setTimeout(abort, timeoutMs);
   try {
     const response = await fetch(endpoint + path, {
       method,
       headers,
       body: body as BodyInit | undefined,
       signal: controller.signal,
-      // Nobody is contacted whom the user did not name.
+      // Never contact a host that the user did not configure.
       redirect: "manual",
-      // Browsers would keep what others change.
+      // A browser cache would serve stale values.
       cache: "no-store",
     });
     const reply = {
@@ -52,26 +52,29 @@ export async function exchange(
       headers: response.headers,
       body: new Uint8Array(await response.arrayBuffer()),
     };
-    const isRefusedWrite = method !== "GET" && reply.status >= 400;
+    const isRejectedWrite = method !== "GET" && reply.status >= 400;
     const stored = { ...reply, mayBeStored: false };
-    return { ...reply, mayBeStored: isRefusedWrite && mayBeStored(reply.status, jsonOf(stored)) };
+    return {
+      ...reply,
+      mayBeStored: isRejectedWrite && mayBeStored(reply.status, jsonBody(stored)),
+    };
   } catch (error) {
     signal?.throwIfAborted();
     if (controller.signal.aborted) {
-      return { reason: `no answer within ${timeoutMs / 1000} s`, wasSent: true };
+      return { reason: `no response within ${timeoutMs / 1000} s`, wasSent: true };
     }
-    return loss(error);
+    return transportFailure(error);
   } finally {
     clearTimeout(timer);
-    signal?.removeEventListener("abort", giveUp);
+    signal?.removeEventListener("abort", abort);
   }
 }
 
-/** What Node.js calls a connection that was not made. Browsers do not tell. */
+/** Node.js error codes for a connection that was never established. Browsers expose no code. */
 const NOT_CONNECTED =
   /^(ECONNREFUSED|EHOSTUNREACH|ENETUNREACH|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|UNABLE_TO_.*|.*CERT.*)$/;
 
-function loss(error: unknown): Loss {
+function transportFailure(error: unknown): TransportFailure {
   const { cause = error } = error as { cause?: unknown };
   const { code = "", message = "" } = cause as { code?: unknown; message?: unknown };
   return {
