@@ -1,4 +1,4 @@
-"""What a get costs with `AsyncClient`, with aiohttp and with `Client`: see clients/bench."""
+"""Measures the CPU cost of a get with `AsyncClient`, aiohttp and `Client`. See clients/bench."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ import aiohttp
 
 from kinfold import AsyncClient, Client
 
-AT_ONCE = 100
+CONCURRENCY = 100
 CALLS = 40
-"""So many one after the other, for each of those at once."""
+"""Number of sequential calls per worker."""
 ROUNDS = 7
 PATH = "/v1/tables/profiles/items/cost"
 
 
-async def cost(get: Callable[[], Awaitable[object]]) -> float:
-    """Microseconds of processor time for a call."""
+async def cpu_per_call(get: Callable[[], Awaitable[object]]) -> float:
+    """Returns the CPU time per call, in microseconds."""
 
     async def calls() -> None:
         for _ in range(CALLS):
             await get()
 
-    begun = time.process_time()
-    await asyncio.gather(*(calls() for _ in range(AT_ONCE)))
-    return (time.process_time() - begun) / AT_ONCE / CALLS * 1e6
+    started_at = time.process_time()
+    await asyncio.gather(*(calls() for _ in range(CONCURRENCY)))
+    return (time.process_time() - started_at) / CONCURRENCY / CALLS * 1e6
 
 
-def cost_of_threads(client: Client) -> float:
-    """The same of the client that waits, in as many threads."""
+def cpu_per_threaded_call(client: Client) -> float:
+    """Returns the CPU microseconds per call of the synchronous client, one thread per worker."""
 
     def calls(_: int) -> None:
         for _ in range(CALLS):
             client.table("profiles").get("cost")
 
-    with ThreadPoolExecutor(AT_ONCE) as threads:
-        begun = time.process_time()
-        list(threads.map(calls, range(AT_ONCE)))
-        return (time.process_time() - begun) / AT_ONCE / CALLS * 1e6
+    with ThreadPoolExecutor(CONCURRENCY) as threads:
+        started_at = time.process_time()
+        list(threads.map(calls, range(CONCURRENCY)))
+        return (time.process_time() - started_at) / CONCURRENCY / CALLS * 1e6
 
 
 async def main() -> None:
@@ -51,16 +51,19 @@ async def main() -> None:
     async with AsyncClient() as client, aiohttp.ClientSession(connector=connector) as session:
         table = client.table("profiles")
 
-        async def plain() -> object:
-            async with session.get(next(endpoints) + PATH) as answer:
-                return await answer.json()
+        async def aiohttp_get() -> object:
+            async with session.get(next(endpoints) + PATH) as response:
+                return await response.json()
 
-        for turn in range(ROUNDS + 1):
-            ours, theirs = await cost(lambda: table.get("cost")), await cost(plain)
-            with Client() as waiting:
-                threads = cost_of_threads(waiting)
-            if turn:  # The first one makes the connections.
-                print(ours, theirs, threads, flush=True)
+        for round_index in range(ROUNDS + 1):
+            async_cost, baseline_cost = (
+                await cpu_per_call(lambda: table.get("cost")),
+                await cpu_per_call(aiohttp_get),
+            )
+            with Client() as sync_client:
+                threads = cpu_per_threaded_call(sync_client)
+            if round_index:  # The first round warms up the connections.
+                print(async_cost, baseline_cost, threads, flush=True)
 
 
 asyncio.run(main())

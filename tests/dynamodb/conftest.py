@@ -3,12 +3,13 @@ import os
 import pytest
 from cluster import Cluster
 
-from world import client
+from helpers import client
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _environment():
-    """Nothing of the machine's user counts, and no SDK looks for credentials anywhere."""
+    """Isolates the tests from the user's AWS and kinfold settings, and disables credential
+    lookup."""
     for name in [name for name in os.environ if name.startswith(("AWS_", "KINFOLD_"))]:
         del os.environ[name]
     os.environ.update(
@@ -30,7 +31,7 @@ def nodes(tmp_path_factory):
 
 @pytest.fixture
 def cluster(nodes):
-    """Three nodes, all up: an earlier test may have left one dead."""
+    """The shared cluster, after restarting any node that an earlier test killed."""
     nodes.start()
     return nodes
 

@@ -1,4 +1,4 @@
-# A table with all that kinfold has, first as it is made and then changed. `test_programs.py` applies it.
+# A table that uses all supported features. `test_programs.py` creates it, then updates it.
 
 variable "endpoint" {}
 variable "changed" { default = false }

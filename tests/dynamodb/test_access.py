@@ -1,4 +1,4 @@
-"""Signatures and grants, on a node that serves holders of keys alone."""
+"""Tests request signatures and permissions on a node with authentication on."""
 
 import json
 import subprocess
@@ -6,22 +6,22 @@ import time
 from contextlib import suppress
 
 import pytest
-from cluster import PROGRAM, free_ports
+from cluster import BINARY, free_ports
 
-from world import client, http, item, kinfold, make, raw, refused, until
+from helpers import client, create_table, expect_error, http, item, kinfold, raw_request, wait_until
 
 
-class Closed:
-    def __init__(self, folder):
-        self.secret, address = folder / "secret", f"127.0.0.1:{free_ports(1)[0]}"
+class AuthenticatedNode:
+    def __init__(self, directory):
+        self.secret, address = directory / "secret", f"127.0.0.1:{free_ports(1)[0]}"
         self.endpoint = f"http://{address}"
         kinfold("access", "init", self.secret)
-        (folder / "node.toml").write_text(
-            f'[node]\nname = "a"\nlisten = "{address}"\ndata_dir = "{folder}/data"\n'
+        (directory / "node.toml").write_text(
+            f'[node]\nname = "a"\nlisten = "{address}"\ndata_dir = "{directory}/data"\n'
             f'[cluster]\npartitions = 4\n[access]\nmode = "enforce"\nsecret_file = "{self.secret}"\n'
         )
-        self.node = subprocess.Popen([PROGRAM, "serve", "--config", folder / "node.toml"])
-        until(self.is_ready)
+        self.node = subprocess.Popen([BINARY, "serve", "--config", directory / "node.toml"])
+        wait_until(self.is_ready)
 
     def is_ready(self):
         assert self.node.poll() is None
@@ -32,102 +32,114 @@ class Closed:
         signed = ("--secret-file", self.secret, "--endpoint", self.endpoint)
         return kinfold("access", *arguments, *signed)
 
-    def key(self, name, grant):
-        """The key for kinfold's own API, and the credentials."""
-        own, *lines = self.access("create", name, "--allow", grant, "--aws").split()
-        said = dict(line.split("=") for line in lines)
-        return own, (said["AWS_ACCESS_KEY_ID"], said["AWS_SECRET_ACCESS_KEY"])
+    def key(self, name, permission):
+        """Creates an access key. Returns its bearer token and its AWS credentials."""
+        token, *lines = self.access("create", name, "--allow", permission, "--aws").split()
+        params = dict(line.split("=") for line in lines)
+        return token, (params["AWS_ACCESS_KEY_ID"], params["AWS_SECRET_ACCESS_KEY"])
 
 
 @pytest.fixture(scope="module")
-def closed(tmp_path_factory):
-    closed = Closed(tmp_path_factory.mktemp("closed"))
-    with closed.node:
-        yield closed
-        closed.node.kill()
+def server(tmp_path_factory):
+    server = AuthenticatedNode(tmp_path_factory.mktemp("closed"))
+    with server.node:
+        yield server
+        server.node.kill()
 
 
-def test_only_a_right_signature_counts(closed):
-    own, (name, secret) = closed.key("first", "read:*")
+def test_only_valid_signatures_are_accepted(server):
+    token, (name, secret) = server.key("first", "read:*")
     assert name.isalnum()
-    client(closed.endpoint, credentials=(name, secret)).list_tables()
+    client(server.endpoint, credentials=(name, secret)).list_tables()
     for credentials, code in [
         ((name, secret[::-1]), "InvalidSignatureException"),
         (("KFAK" + "A" * 16, secret), "UnrecognizedClientException"),
         ((name, secret, "a session"), "UnrecognizedClientException"),
     ]:
-        with refused(code):
-            client(closed.endpoint, credentials=credentials).list_tables()
-    tampering = client(closed.endpoint, credentials=(name, secret))
+        with expect_error(code):
+            client(server.endpoint, credentials=credentials).list_tables()
+    tampering = client(server.endpoint, credentials=(name, secret))
 
     def tamper(request, **_):
         request.body = request.body.replace(b"1", b"2")
 
     tampering.meta.events.register("before-send", tamper)
-    with refused("InvalidSignatureException"):
+    with expect_error("InvalidSignatureException"):
         tampering.list_tables(Limit=1)
     old = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(time.time() - 1_000))
-    part = f"AWS4-HMAC-SHA256 Credential={name}/{old[:8]}/x/dynamodb/aws4_request, Signature=00"
-    for authorization, words in [
-        (f"Bearer {own}", "MissingAuthenticationToken"),
-        (part, "IncompleteSignature"),
-        (f"{part}, SignedHeaders=host", "Signature expired"),
+    partial_header = (
+        f"AWS4-HMAC-SHA256 Credential={name}/{old[:8]}/x/dynamodb/aws4_request, Signature=00"
+    )
+    for authorization, message in [
+        (f"Bearer {token}", "MissingAuthenticationToken"),
+        (partial_header, "IncompleteSignature"),
+        (f"{partial_header}, SignedHeaders=host", "Signature expired"),
     ]:
-        told = raw(closed.endpoint, "ListTables", {}, Authorization=authorization, X_Amz_Date=old)
-        assert words in json.dumps(told)
-    assert "Unrecognized" in raw(f"{closed.endpoint}/v1/dynamodb", "ListTables", {})["__type"]
-    closed.access("revoke", "first")
-    with refused("UnrecognizedClientException"):
-        client(closed.endpoint, credentials=(name, secret)).list_tables()
+        response = raw_request(
+            server.endpoint, "ListTables", {}, Authorization=authorization, X_Amz_Date=old
+        )
+        assert message in json.dumps(response)
+    assert (
+        "Unrecognized" in raw_request(f"{server.endpoint}/v1/dynamodb", "ListTables", {})["__type"]
+    )
+    server.access("revoke", "first")
+    with expect_error("UnrecognizedClientException"):
+        client(server.endpoint, credentials=(name, secret)).list_tables()
 
 
-def test_grants_hold(closed):
-    def holder(grant):
-        return client(closed.endpoint, credentials=closed.key(grant, grant)[1])
+def test_permissions_are_enforced(server):
+    def client_with(permission):
+        return client(server.endpoint, credentials=server.key(permission, permission)[1])
 
-    owner = holder("read,write,define,observe:*")
-    table, other = make(owner, name="mine"), make(owner, name="other")
-    writer, reader = holder("write:mine/t1"), holder("read:mine/t1")
-    own, foreign = {"TableName": table, "Key": item(pk="t1a")}, item(pk="t2a")
-    writer.put_item(TableName=table, Item=own["Key"])
-    assert reader.get_item(**own)["Item"] == own["Key"]
+    admin = client_with("read,write,define,observe:*")
+    table, other = create_table(admin, name="mine"), create_table(admin, name="other")
+    writer, reader = client_with("write:mine/t1"), client_with("read:mine/t1")
+    allowed, forbidden_key = {"TableName": table, "Key": item(pk="t1a")}, item(pk="t2a")
+    writer.put_item(TableName=table, Item=allowed["Key"])
+    assert reader.get_item(**allowed)["Item"] == allowed["Key"]
     assert reader.list_tables()["TableNames"] == [table]
     by_key = {
         "KeyConditionExpression": "pk = :p",
-        "ExpressionAttributeValues": {":p": foreign["pk"]},
+        "ExpressionAttributeValues": {":p": forbidden_key["pk"]},
     }
-    for ask in [
-        lambda: writer.put_item(TableName=table, Item=foreign),
-        lambda: writer.delete_item(**own, ReturnValues="ALL_OLD"),
-        lambda: writer.delete_item(**own, ConditionExpression="attribute_exists(a)"),
-        lambda: writer.get_item(**own),
+    for call in [
+        lambda: writer.put_item(TableName=table, Item=forbidden_key),
+        lambda: writer.delete_item(**allowed, ReturnValues="ALL_OLD"),
+        lambda: writer.delete_item(**allowed, ConditionExpression="attribute_exists(a)"),
+        lambda: writer.get_item(**allowed),
         lambda: writer.delete_table(TableName=table),
-        lambda: reader.delete_item(**own),
-        lambda: reader.transact_write_items(TransactItems=[{"Delete": own}]),
-        lambda: reader.batch_get_item(RequestItems={table: {"Keys": [own["Key"], foreign]}}),
+        lambda: reader.delete_item(**allowed),
+        lambda: reader.transact_write_items(TransactItems=[{"Delete": allowed}]),
+        lambda: reader.batch_get_item(
+            RequestItems={table: {"Keys": [allowed["Key"], forbidden_key]}}
+        ),
         lambda: reader.scan(TableName=table),
         lambda: reader.query(TableName=table, **by_key),
         lambda: reader.execute_statement(Statement="SELECT * FROM mine WHERE pk IN ['t1a','t2a']"),
-        lambda: reader.get_item(TableName=other, Key=own["Key"]),
-        lambda: reader.get_item(TableName="missing", Key=own["Key"]),
+        lambda: reader.get_item(TableName=other, Key=allowed["Key"]),
+        lambda: reader.get_item(TableName="missing", Key=allowed["Key"]),
     ]:
-        with refused("AccessDeniedException", "it lacks"):
-            ask()
+        with expect_error("AccessDeniedException", "it lacks"):
+            call()
 
 
-def test_credentials_outlive_the_secret_of_the_cluster(closed):
-    own, credentials = closed.key("lasting", "read,observe:*")
+def test_credentials_survive_cluster_secret_rotation(server):
+    token, credentials = server.key("lasting", "read,observe:*")
 
-    def lines():
-        told = http(f"{closed.endpoint}/v1/access/keys?hashes=true", Authorization=f"Bearer {own}")
-        assert credentials[1].encode() not in told[2]
+    def signing_entries():
+        response = http(
+            f"{server.endpoint}/v1/access/keys?hashes=true", Authorization=f"Bearer {token}"
+        )
+        assert credentials[1].encode() not in response[2]
         return next(
-            set(it["signing"]) for it in json.loads(told[2])["keys"] if it["name"] == "lasting"
+            set(entry["signing"])
+            for entry in json.loads(response[2])["keys"]
+            if entry["name"] == "lasting"
         )
 
-    old = lines()
-    kinfold("access", "init", closed.secret, "--append")
-    until(lambda: len(lines()) == 2)
-    closed.secret.write_text(closed.secret.read_text().split()[-1])
-    until(lambda: lines().isdisjoint(old))
-    client(closed.endpoint, credentials=credentials).list_tables()
+    old = signing_entries()
+    kinfold("access", "init", server.secret, "--append")
+    wait_until(lambda: len(signing_entries()) == 2)
+    server.secret.write_text(server.secret.read_text().split()[-1])
+    wait_until(lambda: signing_entries().isdisjoint(old))
+    client(server.endpoint, credentials=credentials).list_tables()

@@ -1,4 +1,4 @@
-"""Transactions through boto3, while nodes die and return."""
+"""Tests boto3 transactions while nodes crash and restart."""
 
 import random
 import threading
@@ -7,81 +7,83 @@ from concurrent.futures import ThreadPoolExecutor
 
 from botocore.exceptions import ClientError
 
-from world import anywhere, fill, item, make, refused, until
+from helpers import create_table, expect_error, item, put_items, wait_until, with_failover
 
 ACCOUNTS = "abcdef"
 
 
 def transfer(table, source, target, amount):
-    def change(account, by, **more):
-        values = {":by": {"N": str(by)}} | ({":least": {"N": str(amount)}} if more else {})
-        said = {"UpdateExpression": "ADD money :by", "ExpressionAttributeValues": values}
-        return {"Update": {"TableName": table, "Key": item(pk=account), **said, **more}}
+    def change(account, delta, **condition):
+        values = {":by": {"N": str(delta)}} | ({":least": {"N": str(amount)}} if condition else {})
+        params = {"UpdateExpression": "ADD money :by", "ExpressionAttributeValues": values}
+        return {"Update": {"TableName": table, "Key": item(pk=account), **params, **condition}}
 
     return [change(source, -amount, ConditionExpression="money >= :least"), change(target, amount)]
 
 
-def picture(db, table):
+def read_balances(db, table):
     gets = [{"Get": {"TableName": table, "Key": item(pk=name)}} for name in ACCOUNTS]
-    told = db.transact_get_items(TransactItems=gets)["Responses"]
-    return [int(it["Item"]["money"]["N"]) for it in told]
+    response = db.transact_get_items(TransactItems=gets)["Responses"]
+    return [int(entry["Item"]["money"]["N"]) for entry in response]
 
 
-def test_a_token_counts_once_it_has_succeeded_and_outlives_any_node(cluster, clients):
-    table = make(clients[0])
-    fill(clients[0], table, [item(pk=name, money=0) for name in ACCOUNTS])
+def test_request_token_deduplicates_after_success_across_node_failures(cluster, clients):
+    table = create_table(clients[0])
+    put_items(clients[0], table, [item(pk=name, money=0) for name in ACCOUNTS])
     request = {"TransactItems": transfer(table, "a", "b", 5), "ClientRequestToken": "once"}
-    with refused("TransactionCanceledException", "[ConditionalCheckFailed, None]"):
+    with expect_error("TransactionCanceledException", "[ConditionalCheckFailed, None]"):
         clients[0].transact_write_items(**request)
     clients[0].put_item(TableName=table, Item=item(pk="a", money=20))
     for name in "abc":
-        anywhere(clients, lambda db: db.transact_write_items(**request))
+        with_failover(clients, lambda db: db.transact_write_items(**request))
         cluster.start()
         cluster.kill(name)
-    assert anywhere(clients, lambda db: picture(db, table))[:2] == [15, 5]
+    assert with_failover(clients, lambda db: read_balances(db, table))[:2] == [15, 5]
     other = request | {"TransactItems": transfer(table, "c", "d", 0)}
-    with refused("IdempotentParameterMismatchException"):
-        anywhere(clients, lambda db: db.transact_write_items(**other))
+    with expect_error("IdempotentParameterMismatchException"):
+        with_failover(clients, lambda db: db.transact_write_items(**other))
 
 
-def test_the_bank_adds_up(cluster, clients):
-    table = make(clients[0])
-    fill(clients[0], table, [item(pk=name, money=100) for name in ACCOUNTS])
-    done, pictures, ends = [], [], threading.Event()
+def test_transfers_preserve_total_balance(cluster, clients):
+    table = create_table(clients[0])
+    put_items(clients[0], table, [item(pk=name, money=100) for name in ACCOUNTS])
+    committed, snapshots, stop = [], [], threading.Event()
 
     def work(seed):
-        dice = random.Random(seed)
-        while not ends.is_set():
-            (source, target), amount = dice.sample(ACCOUNTS, 2), dice.randint(1, 60)
+        rng = random.Random(seed)
+        while not stop.is_set():
+            (source, target), amount = rng.sample(ACCOUNTS, 2), rng.randint(1, 60)
             request = {"TransactItems": transfer(table, source, target, amount)}
             request["ClientRequestToken"] = str(uuid.uuid4())
-            some = dice.sample(clients, 3)
+            shuffled = rng.sample(clients, 3)
             try:
-                anywhere(some, lambda db, request=request: db.transact_write_items(**request))
-                done.append((source, target, amount))
-                pictures.append(anywhere(some, lambda db: picture(db, table)))
+                with_failover(
+                    shuffled, lambda db, request=request: db.transact_write_items(**request)
+                )
+                committed.append((source, target, amount))
+                snapshots.append(with_failover(shuffled, lambda db: read_balances(db, table)))
             except ClientError as error:
                 assert error.response["Error"]["Code"] == "TransactionCanceledException"
 
-    def go_on():
-        wanted = len(done) + 25
-        until(lambda: len(done) >= wanted or any(worker.done() for worker in workers))
+    def wait_for_progress():
+        goal = len(committed) + 25
+        wait_until(lambda: len(committed) >= goal or any(worker.done() for worker in workers))
 
     with ThreadPoolExecutor() as pool:
         workers = [pool.submit(work, seed) for seed in range(4)]
         try:
             for name in "abc":
-                go_on()
+                wait_for_progress()
                 cluster.kill(name)
-                go_on()
+                wait_for_progress()
                 cluster.start()
         finally:
-            ends.set()
+            stop.set()
     for worker in workers:
         worker.result()
-    assert all(sum(money) == 600 and min(money) >= 0 for money in pictures)
+    assert all(sum(money) == 600 and min(money) >= 0 for money in snapshots)
     expected = dict.fromkeys(ACCOUNTS, 100)
-    for source, target, amount in done:
+    for source, target, amount in committed:
         expected[source] -= amount
         expected[target] += amount
-    assert picture(clients[0], table) == list(expected.values())
+    assert read_balances(clients[0], table) == list(expected.values())

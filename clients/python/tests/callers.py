@@ -1,4 +1,4 @@
-"""Both clients, called in one way, so that one runner plays everything with either."""
+"""Adapters that give both clients one async interface, so that tests can run against either."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 from kinfold import AsyncClient, Client
 
 
-class Waiting:
-    """Calls `Client`, each call in a thread."""
+class SyncCaller:
+    """Runs each call of the synchronous `Client` in a thread."""
 
     def __init__(self, endpoints: Sequence[str], **options: Any) -> None:
         self.client = Client(endpoints, **options)
@@ -18,29 +18,29 @@ class Waiting:
     async def call(self, table: str, name: str, *values: Any, **options: Any) -> Any:
         return await asyncio.to_thread(getattr(self.client.table(table), name), *values, **options)
 
-    async def count(self, said: dict[str, Any], name: str, key: Any, **options: Any) -> int:
+    async def count(self, params: dict[str, Any], name: str, key: Any, **options: Any) -> int:
         """Calls the counter's `set` or `add`."""
-        call = getattr(self.client.counter(said["table"]), name)
-        return int(await asyncio.to_thread(call, key, said[name], **options))
+        call = getattr(self.client.counter(params["table"]), name)
+        return int(await asyncio.to_thread(call, key, params[name], **options))
 
     async def all(self, table: str, name: str, *values: Any, **options: Any) -> list[Any]:
-        """Calls what returns an iterator, to its end."""
-        found = getattr(self.client.table(table), name)(*values, **options)
-        return await asyncio.to_thread(list, found)
+        """Calls a method that returns an iterator, and collects its elements."""
+        iterator = getattr(self.client.table(table), name)(*values, **options)
+        return await asyncio.to_thread(list, iterator)
 
     async def first(self, table: str, name: str, *values: Any, **options: Any) -> Any:
-        """The same, but only the first one."""
-        found = getattr(self.client.table(table), name)(*values, **options)
-        return await asyncio.to_thread(next, found)
+        """Calls a method that returns an iterator, and returns its first element."""
+        iterator = getattr(self.client.table(table), name)(*values, **options)
+        return await asyncio.to_thread(next, iterator)
 
-    async def batch(self, asks: Sequence[Any]) -> list[Any]:
-        return await asyncio.to_thread(self.client.batch, asks)
+    async def batch(self, requests: Sequence[Any]) -> list[Any]:
+        return await asyncio.to_thread(self.client.batch, requests)
 
     async def close(self) -> None:
         self.client.close()
 
 
-class Awaiting:
+class AsyncCaller:
     """Calls `AsyncClient`."""
 
     def __init__(self, endpoints: Sequence[str], **options: Any) -> None:
@@ -49,22 +49,22 @@ class Awaiting:
     async def call(self, table: str, name: str, *values: Any, **options: Any) -> Any:
         return await getattr(self.client.table(table), name)(*values, **options)
 
-    async def count(self, said: dict[str, Any], name: str, key: Any, **options: Any) -> int:
-        call = getattr(self.client.counter(said["table"]), name)
-        return int(await call(key, said[name], **options))
+    async def count(self, params: dict[str, Any], name: str, key: Any, **options: Any) -> int:
+        call = getattr(self.client.counter(params["table"]), name)
+        return int(await call(key, params[name], **options))
 
     async def all(self, table: str, name: str, *values: Any, **options: Any) -> list[Any]:
-        found = getattr(self.client.table(table), name)(*values, **options)
-        return [one async for one in found]
+        iterator = getattr(self.client.table(table), name)(*values, **options)
+        return [element async for element in iterator]
 
     async def first(self, table: str, name: str, *values: Any, **options: Any) -> Any:
         return await anext(getattr(self.client.table(table), name)(*values, **options))
 
-    async def batch(self, asks: Sequence[Any]) -> list[Any]:
-        return await self.client.batch(asks)
+    async def batch(self, requests: Sequence[Any]) -> list[Any]:
+        return await self.client.batch(requests)
 
     async def close(self) -> None:
         await self.client.close()
 
 
-Caller = Waiting | Awaiting
+Caller = SyncCaller | AsyncCaller

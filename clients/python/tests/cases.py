@@ -1,4 +1,4 @@
-"""Plays the cases of clients/cases.json. clients/README.md says what the steps mean."""
+"""Runs the conformance cases in clients/cases.json. clients/README.md defines the steps."""
 
 from __future__ import annotations
 
@@ -14,139 +14,143 @@ from callers import Caller
 from cluster import REPOSITORY, Cluster
 
 from kinfold import Get, Item, PreconditionFailed, Put, Refused, Written
-from kinfold.times import moment
+from kinfold.times import parse_timestamp
 
-DOCUMENT = json.loads((REPOSITORY / "clients/cases.json").read_text())
-ABOUT = ("gives", "fails", "times", "done", "within")
-"""What a step says besides what to do."""
-PATIENCE = 60.0
-"""Seconds until what a `wait` is for must have come to pass."""
+SUITE = json.loads((REPOSITORY / "clients/cases.json").read_text())
+STEP_MODIFIERS = ("gives", "fails", "times", "done", "within")
+"""Keys of a step that do not name its action."""
+WAIT_TIMEOUT = 60.0
+"""Seconds to poll for a result that may be delayed."""
 
 
-class Player:
-    """Goes through the steps of a case."""
+class CaseRunner:
+    """Executes the steps of one case."""
 
     def __init__(self, caller: Caller, cluster: Cluster) -> None:
         self._caller = caller
         self._cluster = cluster
         self._cursors: dict[str, str] = {}
-        self._kept: dict[str, Item | Written] = {}
+        self._saved: dict[str, Item | Written] = {}
         self._has_waited = False
 
-    async def play(self, steps: list[dict[str, Any]]) -> None:
+    async def run(self, steps: list[dict[str, Any]]) -> None:
         for step in steps:
-            verb = next(name for name in step if name not in ABOUT)
+            verb = next(name for name in step if name not in STEP_MODIFIERS)
             try:
-                await asyncio.wait_for(self._play(verb, step), step.get("within"))
+                await asyncio.wait_for(self._run_step(verb, step), step.get("within"))
             except (AssertionError, asyncio.TimeoutError) as error:
                 raise AssertionError(f"{json.dumps(step, ensure_ascii=False)}: {error}") from None
 
-    async def _play(self, verb: str, step: dict[str, Any]) -> None:
-        said, times = step[verb], step.get("times")
-        do: Callable[..., Any] = getattr(self, f"_{verb}")
-        gives = step.get("gives", {})
+    async def _run_step(self, verb: str, step: dict[str, Any]) -> None:
+        params, times = step[verb], step.get("times")
+        action: Callable[..., Any] = getattr(self, f"_{verb}")
+        expected = step.get("gives", {})
         if "done" in step:
-            calls = [do(said) for _ in range(times or 0)]
-            failed = [one for one in await asyncio.gather(*calls, return_exceptions=True) if one]
-            codes = [one.code for one in failed if isinstance(one, Refused)]
+            calls = [action(params) for _ in range(times or 0)]
+            failed = [
+                element
+                for element in await asyncio.gather(*calls, return_exceptions=True)
+                if element
+            ]
+            codes = [element.code for element in failed if isinstance(element, Refused)]
             assert codes == [step["fails"]] * (len(calls) - step["done"]), failed
         elif "fails" in step:
-            with pytest.raises(Refused) as refused:
-                await do(said)
-            assert refused.value.code == step["fails"]
-            if gives:
-                assert isinstance(refused.value, PreconditionFailed)
-                assert not (wrong := self._differences(gives, refused.value)), wrong
+            with pytest.raises(Refused) as error:
+                await action(params)
+            assert error.value.code == step["fails"]
+            if expected:
+                assert isinstance(error.value, PreconditionFailed)
+                assert not (mismatch := self._differences(expected, error.value)), mismatch
         elif times is not None:
             adds = verb == "update"
-            every = [said | {"add": f"n{n}"} if adds else said for n in range(times)]
-            await asyncio.gather(*(do(one) for one in every))
+            all_params = [params | {"add": f"n{n}"} if adds else params for n in range(times)]
+            await asyncio.gather(*(action(element) for element in all_params))
         else:
-            found = await do(said)
-            deadline = time.monotonic() + PATIENCE
-            while wrong := self._differences(gives, found):
-                # Clocks and a busy machine may let an end come later, and a reader of changes
-                # follows one owner, which may not have heard of them yet.
-                may_come = verb == "changes" or (verb == "get" and self._has_waited)
-                if not (may_come and time.monotonic() < deadline):
-                    raise AssertionError(wrong)
+            result = await action(params)
+            deadline = time.monotonic() + WAIT_TIMEOUT
+            while mismatch := self._differences(expected, result):
+                # Clock skew or load can delay expiry, and the change feed reads from one primary,
+                # which may lag.
+                may_lag = verb == "changes" or (verb == "get" and self._has_waited)
+                if not (may_lag and time.monotonic() < deadline):
+                    raise AssertionError(mismatch)
                 await asyncio.sleep(0.1)
-                found = await do(said)
+                result = await action(params)
 
-    async def _get(self, said: dict[str, Any]) -> Any:
-        return self._keep(said, await self._caller.call(said["table"], "get", key(said)))
+    async def _get(self, params: dict[str, Any]) -> Any:
+        return self._save(params, await self._caller.call(params["table"], "get", key(params)))
 
-    async def _put(self, said: dict[str, Any]) -> Any:
+    async def _put(self, params: dict[str, Any]) -> Any:
         names = ("expires", "if_absent", "idempotency_key")
-        options = {name: said[name] for name in names if name in said} | self._match(said)
-        call = self._caller.call(said["table"], "put", key(said), value(said), **options)
-        return self._keep(said, await call)
+        options = {name: params[name] for name in names if name in params} | self._match(params)
+        call = self._caller.call(params["table"], "put", key(params), value(params), **options)
+        return self._save(params, await call)
 
-    async def _delete(self, said: dict[str, Any]) -> Any:
-        await self._caller.call(said["table"], "delete", key(said), **self._match(said))
+    async def _delete(self, params: dict[str, Any]) -> Any:
+        await self._caller.call(params["table"], "delete", key(params), **self._match(params))
 
-    def _match(self, said: dict[str, Any]) -> dict[str, Any]:
-        return {"if_match": self._kept[said["if_match"]].etag} if "if_match" in said else {}
+    def _match(self, params: dict[str, Any]) -> dict[str, Any]:
+        return {"if_match": self._saved[params["if_match"]].etag} if "if_match" in params else {}
 
-    def _keep(self, said: dict[str, Any], found: Any) -> Any:
-        if "keep" in said:
-            self._kept[said["keep"]] = found
-        return found
+    def _save(self, params: dict[str, Any], result: Any) -> Any:
+        if "keep" in params:
+            self._saved[params["keep"]] = result
+        return result
 
-    def _differences(self, gives: dict[str, Any], found: Any) -> str:
-        """What is not as a case says; nothing if all is well."""
-        gives = dict(gives)
-        if name := gives.pop("is", None):
-            kept = self._kept[name]
-            if (found.etag, found.version) != (kept.etag, kept.version):
-                return f"it is not {name}: {found!r}"
-        if name := gives.pop("after", None):
-            kept = self._kept[name]
-            if found.version <= kept.version or found.etag == kept.etag:
-                return f"it does not come after {name}: {found!r}"
-        found = found.item if isinstance(found, PreconditionFailed) else found
-        if isinstance(found, Item):
-            found = {"versions": found.versions, "expires": found.expires}
-        return differences(gives, found)
+    def _differences(self, expected: dict[str, Any], result: Any) -> str:
+        """Describes how the result differs from the expectation. Returns "" if they match."""
+        expected = dict(expected)
+        if name := expected.pop("is", None):
+            saved = self._saved[name]
+            if (result.etag, result.version) != (saved.etag, saved.version):
+                return f"expected the ETag and version of {name}, got {result!r}"
+        if name := expected.pop("after", None):
+            saved = self._saved[name]
+            if result.version <= saved.version or result.etag == saved.etag:
+                return f"expected a version after {name}, got {result!r}"
+        result = result.item if isinstance(result, PreconditionFailed) else result
+        if isinstance(result, Item):
+            result = {"versions": result.versions, "expires": result.expires}
+        return differences(expected, result)
 
-    async def _update(self, said: dict[str, Any]) -> Any:
+    async def _update(self, params: dict[str, Any]) -> Any:
         written = await self._caller.call(
-            said["table"],
+            params["table"],
             "update",
-            key(said),
-            lambda present: sorted({*(present or []), said["add"]}),
+            key(params),
+            lambda present: sorted({*(present or []), params["add"]}),
             fold=lambda versions: sorted({entry for version in versions for entry in version}),
-            **({"expires": said["expires"]} if "expires" in said else {}),
+            **({"expires": params["expires"]} if "expires" in params else {}),
         )
         return {"versions": [written]}
 
-    async def _operate(self, said: dict[str, Any]) -> Any:
-        options = {name: said[name] for name in ["idempotency_key"] if name in said}
+    async def _operate(self, params: dict[str, Any]) -> Any:
+        options = {name: params[name] for name in ["idempotency_key"] if name in params}
         item = await self._caller.call(
-            said["table"], "operate", key(said), said["operation"], **options
+            params["table"], "operate", key(params), params["operation"], **options
         )
         return {"versions": item.versions}
 
-    async def _count(self, said: dict[str, Any]) -> Any:
-        name = "set" if "set" in said else "add"
-        options = {"min": said["min"]} if "min" in said else {}
-        return {"versions": [await self._caller.count(said, name, key(said), **options)]}
+    async def _count(self, params: dict[str, Any]) -> Any:
+        name = "set" if "set" in params else "add"
+        options = {"min": params["min"]} if "min" in params else {}
+        return {"versions": [await self._caller.count(params, name, key(params), **options)]}
 
-    async def _list(self, said: dict[str, Any]) -> Any:
-        options = {name: said[name] for name in said if name not in ("table", "key")}
-        entries = await self._caller.all(said["table"], "list", said.get("key"), **options)
+    async def _list(self, params: dict[str, Any]) -> Any:
+        options = {name: params[name] for name in params if name not in ("table", "key")}
+        entries = await self._caller.all(params["table"], "list", params.get("key"), **options)
         return {"sort_keys": [entry.sort_key for entry in entries], "count": len(entries)}
 
-    async def _batch(self, said: dict[str, Any]) -> Any:
-        puts = [Put(said["table"], str(n), n) for n in range(said.get("puts", 0))]
-        gets = [Get(said["table"], one) for one in said.get("gets", [])]
-        answers = await self._caller.batch([*puts, *gets])
-        assert [answer for answer in answers if isinstance(answer, Refused)] == []
-        values = [answer.value for answer in answers[len(puts) :]]
+    async def _batch(self, params: dict[str, Any]) -> Any:
+        puts = [Put(params["table"], str(n), n) for n in range(params.get("puts", 0))]
+        gets = [Get(params["table"], element) for element in params.get("gets", [])]
+        responses = await self._caller.batch([*puts, *gets])
+        assert [response for response in responses if isinstance(response, Refused)] == []
+        values = [response.value for response in responses[len(puts) :]]
         return {"written": len(puts), "values": values}
 
-    async def _changes(self, said: dict[str, Any]) -> Any:
-        table = said["table"]
+    async def _changes(self, params: dict[str, Any]) -> Any:
+        table = params["table"]
         if table not in self._cursors:
             self._cursors[table] = await self._caller.call(table, "cursor")
         changes = await self._caller.all(table, "changes", self._cursors[table], wait=None)
@@ -175,40 +179,40 @@ class Player:
         self._has_waited = True
 
 
-def differences(wanted: dict[str, Any], found: Any) -> str:
-    """What is not as a case says; nothing if all is well."""
-    for name, value_ in wanted.items():
-        versions = found.get("versions", [])
+def differences(expected: dict[str, Any], result: Any) -> str:
+    """Describes how the result differs from the expectation. Returns "" if they match."""
+    for name, value_ in expected.items():
+        versions = result.get("versions", [])
         if name in ("json", "text"):
-            is_right = versions == [value_]
+            matches = versions == [value_]
         elif name == "base64":
-            is_right = versions == [base64.b64decode(value_)]
+            matches = versions == [base64.b64decode(value_)]
         elif name == "absent":
-            is_right = versions == []
+            matches = versions == []
         elif name == "expires":
-            is_right = found[name] == moment(value_)
+            matches = result[name] == parse_timestamp(value_)
         elif name == "siblings":
-            is_right = sorted(versions) == sorted(value_)
+            matches = sorted(versions) == sorted(value_)
         elif name == "entries":
-            is_right = [len(version) for version in versions] == [value_]
+            matches = [len(version) for version in versions] == [value_]
         else:
-            is_right = found[name] == value_
-        if not is_right:
-            return f"{name} should be {value_!r}, and it is {found!r}"
+            matches = result[name] == value_
+        if not matches:
+            return f"expected {name} to be {value_!r}, got {result!r}"
     return ""
 
 
-def key(said: dict[str, Any]) -> Any:
-    partition = data(said["key"])
-    return (partition, data(said["sort"])) if "sort" in said else partition
+def key(params: dict[str, Any]) -> Any:
+    partition = data(params["key"])
+    return (partition, data(params["sort"])) if "sort" in params else partition
 
 
-def data(said: Any) -> str | bytes:
-    """Text, or bytes as `{"base64"}`."""
-    return base64.b64decode(said["base64"]) if isinstance(said, dict) else said
+def data(params: Any) -> str | bytes:
+    """Decodes a string, or bytes given as `{"base64": ...}`."""
+    return base64.b64decode(params["base64"]) if isinstance(params, dict) else params
 
 
-def value(said: dict[str, Any]) -> Any:
-    if "base64" in said:
-        return base64.b64decode(said["base64"])
-    return said["text"] if "text" in said else said["json"]
+def value(params: dict[str, Any]) -> Any:
+    if "base64" in params:
+        return base64.b64decode(params["base64"])
+    return params["text"] if "text" in params else params["json"]

@@ -1,4 +1,4 @@
-"""A cluster of three nodes, each a process of its own, which can be killed and started again."""
+"""A three-process test cluster whose nodes can be killed, paused and restarted."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from pathlib import Path
 from typing import Any
 
 REPOSITORY = Path(__file__).parents[3]
-PROGRAM = Path(os.environ.get("KINFOLD_BIN") or REPOSITORY / "target/debug/kinfold").absolute()
-PATIENCE = 120.0
-"""Seconds until a node that does not become ready fails a test. It is never waited out else."""
+BINARY = Path(os.environ.get("KINFOLD_BIN") or REPOSITORY / "target/debug/kinfold").absolute()
+WAIT_TIMEOUT = 120.0
+"""Seconds to wait for a node to become ready. Only failing tests reach this timeout."""
 
 
 class Cluster:
-    """Nodes a, b and c. They end with the `with`."""
+    """A context manager that runs nodes a, b and c."""
 
-    def __init__(self, folder: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
-        if not PROGRAM.is_file():
-            raise FileNotFoundError(f"{PROGRAM} is not there: build it, or set KINFOLD_BIN")
-        self._folder = folder
+    def __init__(self, directory: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
+        if not BINARY.is_file():
+            raise FileNotFoundError(f"{BINARY} not found: build it or set KINFOLD_BIN")
+        self._directory = directory
         self._ports = dict(zip("abc", free_ports(3), strict=True))
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
         for name in self._ports:
@@ -39,10 +39,10 @@ class Cluster:
         """Starts these nodes, or all that are down, and waits until they are ready."""
         names = names or tuple(name for name in self._ports if name not in self._nodes)
         for name in names:
-            with (self._folder / f"{name}.log").open("ab") as log:
+            with (self._directory / f"{name}.log").open("ab") as log:
                 self._nodes[name] = subprocess.Popen(
-                    [PROGRAM, "serve", "--config", self._config(name)],
-                    cwd=self._folder,
+                    [BINARY, "serve", "--config", self._config(name)],
+                    cwd=self._directory,
                     env={"PATH": os.environ.get("PATH", "")},
                     stdin=subprocess.DEVNULL,
                     stdout=log,
@@ -50,18 +50,18 @@ class Cluster:
                 )
         for name in names:
             self._wait_for(name, "/readyz", lambda _: True)
-        # A node that is ready may still be joining, and is missed if it dies then.
+        # A ready node may still be joining, and killing it then would affect availability.
         for name in self._nodes:
-            self._wait_for(name, "/v1/cluster", has_settled)
+            self._wait_for(name, "/v1/cluster", is_stable)
 
     def kill(self, name: str) -> None:
-        """Ends a node like `kill -9`."""
+        """Kills a node with SIGKILL."""
         node = self._nodes.pop(name)
         node.kill()
         node.wait()
 
     def pause(self, name: str) -> None:
-        """Has a node hang: it takes connections and says nothing."""
+        """Pauses a node with SIGSTOP. It still accepts connections but does not respond."""
         self._nodes[name].send_signal(signal.SIGSTOP)
 
     def resume(self, name: str) -> None:
@@ -80,53 +80,55 @@ class Cluster:
             self.kill(name)
 
     def _config(self, name: str) -> Path:
-        return self._folder / f"{name}.toml"
+        return self._directory / f"{name}.toml"
 
     def _settings(self, name: str, tables: Mapping[str, Mapping[str, Any]]) -> str:
         node = {
             "name": name,
             "listen": f"127.0.0.1:{self._ports[name]}",
-            "data_dir": str(self._folder / name),
+            "data_dir": str(self._directory / name),
             "seeds": [f"127.0.0.1:{port}" for port in self._ports.values()],
-            # No test cuts the power.
+            # These tests do not simulate power loss, so fsync is unnecessary.
             "durability": "os",
         }
-        sections = {"node": node} | {f"tables.{table}": said for table, said in tables.items()}
-        # These values are written in TOML as in JSON.
+        sections = {"node": node} | {
+            f"tables.{table}": settings for table, settings in tables.items()
+        }
+        # These values have the same syntax in TOML and JSON.
         return "".join(
             f"[{section}]\n"
-            + "".join(f"{key} = {json.dumps(value)}\n" for key, value in said.items())
-            for section, said in sections.items()
+            + "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
+            for section, settings in sections.items()
         )
 
-    def _wait_for(self, name: str, path: str, is_right: Callable[[bytes], bool]) -> None:
-        """Waits until a node's answer is right."""
-        node, deadline = self._nodes[name], time.monotonic() + PATIENCE
+    def _wait_for(self, name: str, path: str, predicate: Callable[[bytes], bool]) -> None:
+        """Polls `path` on a node until the response body satisfies `predicate`."""
+        node, deadline = self._nodes[name], time.monotonic() + WAIT_TIMEOUT
         while node.poll() is None and time.monotonic() < deadline:
             try:
                 url = f"http://127.0.0.1:{self._ports[name]}{path}"
-                with urllib.request.urlopen(url, timeout=5) as answer:
-                    if is_right(answer.read()):
+                with urllib.request.urlopen(url, timeout=5) as response:
+                    if predicate(response.read()):
                         return
             except OSError:
                 pass
             time.sleep(0.05)
-        log = (self._folder / f"{name}.log").read_text()
-        raise RuntimeError(f"{path} of node {name} is not as it should be; it said:\n{log[-5000:]}")
+        log = (self._directory / f"{name}.log").read_text()
+        raise RuntimeError(f"gave up waiting for {path} on node {name}; log:\n{log[-5000:]}")
 
 
-def has_settled(answer: bytes) -> bool:
-    """Whether all three nodes are members, and no data moves."""
-    status = json.loads(answer)
+def is_stable(response: bytes) -> bool:
+    """Returns whether all three nodes are up and no rebalancing is in progress."""
+    status = json.loads(response)
     members = [member["status"] for member in status["members"]]
     return members == ["up"] * 3 and status["layout_read"] == status["layout_version"]
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens at."""
+    """Returns unused TCP ports."""
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     try:
-        return [one.getsockname()[1] for one in sockets]
+        return [listener.getsockname()[1] for listener in sockets]
     finally:
-        for one in sockets:
-            one.close()
+        for listener in sockets:
+            listener.close()

@@ -1,4 +1,4 @@
-"""A server that tells who asks: the value of every item is the port that the request came from."""
+"""A mock server that returns the client's port as every item's value, to identify connections."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from urllib.parse import parse_qs, urlsplit
 
 
 class Server(ThreadingHTTPServer):
-    """It ends with the `with`. A key `slow` waits until `release` is set."""
+    """The mock server, as a context manager. Reads of the key `slow` block until `release` is
+    set."""
 
     daemon_threads = True
 
@@ -21,13 +22,13 @@ class Server(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_address[1]}"
         self.release = threading.Event()
-        self.is_asked_slowly = threading.Event()
-        self.closes_after = False
-        """Whether it closes each connection after an answer without saying so."""
-        self.drops = 0
-        """So many writes it reads, and ends their connections without an answer."""
+        self.slow_request_received = threading.Event()
+        self.close_after_response = False
+        """Whether to close each connection after responding, without `Connection: close`."""
+        self.writes_to_drop = 0
+        """Number of upcoming writes to read and then disconnect without a response."""
         self.attempts: list[str | None] = []
-        """What each write said of its attempt."""
+        """The `Kinfold-Attempt` header of each write received."""
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
     def __exit__(self, *_: object) -> None:
@@ -44,55 +45,55 @@ class _Handler(BaseHTTPRequestHandler):
         url = urlsplit(self.path)
         port = self.client_address[1]
         if url.path.endswith("/slow"):
-            self.server.is_asked_slowly.set()
+            self.server.slow_request_received.set()
             self.server.release.wait()
         if url.path.endswith("/items"):
             # Three pages of two items each.
             page = int(parse_qs(url.query).get("cursor", ["0"])[0])
             key = {"value": port, "content_type": "application/json"}
             items = [key | {"partition_key": f"{page}{letter}"} for letter in "ab"]
-            self._answer({"items": items, "cursor": str(page + 1) if page < 2 else None})
+            self._respond({"items": items, "cursor": str(page + 1) if page < 2 else None})
         else:
-            self._answer(port)
+            self._respond(port)
 
     def do_PUT(self) -> None:
         self.rfile.read(int(self.headers["content-length"]))
         self.server.attempts.append(self.headers["kinfold-attempt"])
-        if self.server.drops:
-            self.server.drops -= 1
+        if self.server.writes_to_drop:
+            self.server.writes_to_drop -= 1
             self.close_connection = True
         else:
-            self._answer("")
+            self._respond("")
 
-    def _answer(self, said: Any) -> None:
-        body = json.dumps(said).encode()
+    def _respond(self, result: Any) -> None:
+        body = json.dumps(result).encode()
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Kinfold-Context", "c")
         self.end_headers()
         self.wfile.write(body)
-        if self.server.closes_after:
+        if self.server.close_after_response:
             self.close_connection = True
 
     def log_message(self, *_: object) -> None:
-        """Nobody reads it."""
+        """Suppresses request logging."""
 
 
 def in_child(work: Callable[[], Any]) -> Any:
-    """What this comes to in a forked process."""
+    """Runs `work` in a forked process and returns its result."""
     source, target = os.pipe()
     child = os.fork()
     if not child:
         try:
-            said: Any = work()
+            result: Any = work()
         except BaseException as error:
-            said = repr(error)
+            result = repr(error)
         with os.fdopen(target, "wb") as pipe:
-            pickle.dump(said, pipe)
+            pickle.dump(result, pipe)
         os._exit(0)
     os.close(target)
     with os.fdopen(source, "rb") as pipe:
-        said = pickle.load(pipe)
+        result = pickle.load(pipe)
     os.waitpid(child, 0)
-    return said
+    return result

@@ -1,4 +1,4 @@
-"""What nodes are told of a write that is sent again, and which of their answers count."""
+"""Tests the attempt headers of retried writes, and which responses are final."""
 
 from __future__ import annotations
 
@@ -7,150 +7,178 @@ import re
 from email.utils import formatdate
 
 import pytest
-from callers import Awaiting, Caller, Waiting
+from callers import AsyncCaller, Caller, SyncCaller
 from server import Server
-from world import BROKEN, FINE, GET, HUNG, PUT, REFUSED, Late, Said, World, answer, forever
+from simulation import (
+    BROKEN,
+    GET,
+    HUNG,
+    OK,
+    PUT,
+    REFUSED,
+    DelayedReply,
+    ScriptedResult,
+    Simulation,
+    forever,
+    response,
+)
 
 from kinfold import OutcomeForgotten, OutcomeUnknown, PreconditionFailed, Refused, Unavailable
 from kinfold.calls import TableCalls
-from kinfold.messages import Kind, Request
+from kinfold.messages import Request, RequestKind
 
-NEW = Request("PUT", PUT.path, {"idempotency-key": "k"}, b"", "t", b"a", Kind.WRITE, is_new=True)
-
-
-def dated(seconds: float) -> Said:
-    return answer(200, date=formatdate(seconds, usegmt=True))
-
-
-def numbers(world: World) -> list[int]:
-    return [int(re.findall(r"attempt: (\d+)", head)[0]) for head in world.heads]
-
-
-def sent(world: World) -> list[str]:
-    """What each attempt says of the time, if it says anything."""
-    return [(re.findall(r"sent: (.*)\r\n", head) or [""])[0] for head in world.heads]
+FRESH_PUT = Request(
+    "PUT",
+    PUT.path,
+    {"idempotency-key": "k"},
+    b"",
+    "t",
+    b"a",
+    RequestKind.WRITE,
+    has_generated_key=True,
+)
 
 
-def test_attempts_are_counted_and_have_the_time_of_the_first() -> None:
-    world = World("a", "b", "c")
-    # The cluster's clock is an hour ahead of this one.
-    cluster = world.now + world.wall + 3600
-    world.send(GET, [dated(cluster)])
-    world.heads.clear()
-    world.now += 100
-    world.send(NEW, [answer(503), answer(429, retry_after="3"), BROKEN, FINE])
-    assert numbers(world) == [1, 2, 3, 4]
-    assert set(sent(world)) == {formatdate(cluster + 100, usegmt=True)}
+def reply_with_date(seconds: float) -> ScriptedResult:
+    return response(200, date=formatdate(seconds, usegmt=True))
 
 
-def test_reads_and_writes_with_a_key_of_the_caller_say_nothing() -> None:
-    world = World("a", "b")
-    world.send(GET, [answer(503), FINE])
-    world.send(PUT, [answer(503), FINE])
-    assert world.heads == [""] * 4
+def attempt_numbers(simulation: Simulation) -> list[int]:
+    return [int(re.findall(r"attempt: (\d+)", head)[0]) for head in simulation.attempt_headers]
 
 
-def test_a_time_that_is_not_known_is_not_said_until_it_is() -> None:
-    world = World("a", "b", "c")
-    cluster = world.now + world.wall
-    world.send(NEW, [answer(503), answer(503, date=formatdate(cluster, usegmt=True)), FINE])
-    assert sent(world) == ["", "", formatdate(cluster - 1, usegmt=True)]
+def sent_times(simulation: Simulation) -> list[str]:
+    """Returns each attempt's `Kinfold-Sent` header, or "" if absent."""
+    return [(re.findall(r"sent: (.*)\r\n", head) or [""])[0] for head in simulation.attempt_headers]
+
+
+def test_attempts_are_numbered_and_carry_first_send_time() -> None:
+    simulation = Simulation("a", "b", "c")
+    # The cluster's clock is an hour ahead of the client's.
+    cluster = simulation.now + simulation.wall + 3600
+    simulation.send(GET, [reply_with_date(cluster)])
+    simulation.attempt_headers.clear()
+    simulation.now += 100
+    simulation.send(FRESH_PUT, [response(503), response(429, retry_after="3"), BROKEN, OK])
+    assert attempt_numbers(simulation) == [1, 2, 3, 4]
+    assert set(sent_times(simulation)) == {formatdate(cluster + 100, usegmt=True)}
+
+
+def test_reads_and_caller_keyed_writes_omit_attempt_headers() -> None:
+    simulation = Simulation("a", "b")
+    simulation.send(GET, [response(503), OK])
+    simulation.send(PUT, [response(503), OK])
+    assert simulation.attempt_headers == [""] * 4
+
+
+def test_send_time_is_omitted_until_cluster_time_is_known() -> None:
+    simulation = Simulation("a", "b", "c")
+    cluster = simulation.now + simulation.wall
+    simulation.send(
+        FRESH_PUT, [response(503), response(503, date=formatdate(cluster, usegmt=True)), OK]
+    )
+    assert sent_times(simulation) == ["", "", formatdate(cluster - 1, usegmt=True)]
 
 
 @pytest.mark.parametrize("jump", [-7200, 7200], ids=["set back", "frozen, or set"])
-def test_clocks_that_went_apart_are_not_believed(jump: float) -> None:
-    world = World("a", "b")
-    world.send(GET, [dated(world.now + world.wall)])
-    world.wall += jump
-    world.send(NEW, [FINE])
-    assert sent(world)[-1] == ""
+def test_clock_jump_invalidates_cluster_time(jump: float) -> None:
+    simulation = Simulation("a", "b")
+    simulation.send(GET, [reply_with_date(simulation.now + simulation.wall)])
+    simulation.wall += jump
+    simulation.send(FRESH_PUT, [OK])
+    assert sent_times(simulation)[-1] == ""
 
 
-def test_one_node_with_a_wrong_clock_does_not_decide() -> None:
-    for wrong in (-9999, 9999):
-        world = World("a", "b", "c")
-        right = world.now + world.wall
-        for ahead in (0, wrong, 0):
-            world.send(GET, [dated(right + ahead)])
-        world.send(NEW, [FINE])
-        assert sent(world)[-1] == formatdate(right, usegmt=True)
+def test_cluster_time_ignores_one_skewed_node() -> None:
+    for skew in (-9999, 9999):
+        simulation = Simulation("a", "b", "c")
+        true_time = simulation.now + simulation.wall
+        for offset in (0, skew, 0):
+            simulation.send(GET, [reply_with_date(true_time + offset)])
+        simulation.send(FRESH_PUT, [OK])
+        assert sent_times(simulation)[-1] == formatdate(true_time, usegmt=True)
 
 
-def test_a_date_that_is_none_harms_nobody() -> None:
-    world = World("a")
+def test_invalid_date_header_is_ignored() -> None:
+    simulation = Simulation("a")
     for date in ("", "now", "Thu, 99 Dec 99999 99:99:99 GMT"):
-        world.send(GET, [answer(200, date=date)])
-        assert world.send(NEW, [FINE]).status == 200
-    assert set(sent(world)) == {""}
+        simulation.send(GET, [response(200, date=date)])
+        assert simulation.send(FRESH_PUT, [OK]).status == 200
+    assert set(sent_times(simulation)) == {""}
 
 
-def test_a_node_that_does_not_know_attempts_is_seldom_told() -> None:
-    world = World("a")
-    old = answer(204, kinfold_warning="a Kinfold- header of the request is not known")
+def test_attempt_headers_are_suppressed_for_legacy_node() -> None:
+    simulation = Simulation("a")
+    old = response(204, kinfold_warning="a Kinfold- header of the request is not known")
     for _ in range(10):
-        world.send(NEW, [old])
-    assert [bool(head) for head in world.heads] == [True] + [False] * 9
-    world.now += 60
-    world.send(NEW, [FINE])
-    assert world.heads[-1].startswith("kinfold-attempt: 1\r\n")
+        simulation.send(FRESH_PUT, [old])
+    assert [bool(head) for head in simulation.attempt_headers] == [True] + [False] * 9
+    simulation.now += 60
+    simulation.send(FRESH_PUT, [OK])
+    assert simulation.attempt_headers[-1].startswith("kinfold-attempt: 1\r\n")
 
 
 @pytest.mark.parametrize("status", [404, 409, 412])
-def test_a_refusal_of_an_earlier_attempt_does_not_count(status: int) -> None:
-    late = Late(answer(status), 0.15)
-    world = World("a", "b")
-    assert world.send(NEW, [late, Late(answer(204), 0.1)]).status == 204
-    # Without a later answer nobody knows.
-    world = World("a", "b")
+def test_rejection_of_superseded_attempt_is_ignored(status: int) -> None:
+    late = DelayedReply(response(status), 0.15)
+    simulation = Simulation("a", "b")
+    assert simulation.send(FRESH_PUT, [late, DelayedReply(response(204), 0.1)]).status == 204
+    # Without a response to the later attempt, the outcome is unknown.
+    simulation = Simulation("a", "b")
     with pytest.raises(OutcomeUnknown):
-        world.send(NEW, [late, *[HUNG] * 9])
+        simulation.send(FRESH_PUT, [late, *[HUNG] * 9])
 
 
-def test_a_refusal_counts_if_no_later_attempt_got_anywhere() -> None:
-    world = World("a", "b")
-    assert world.send(NEW, [Late(answer(412), 0.15), REFUSED, *[HUNG] * 9]).status == 412
+def test_rejection_is_final_if_no_later_attempt_was_sent() -> None:
+    simulation = Simulation("a", "b")
+    assert (
+        simulation.send(FRESH_PUT, [DelayedReply(response(412), 0.15), REFUSED, *[HUNG] * 9]).status
+        == 412
+    )
 
 
-def test_a_success_of_an_earlier_attempt_counts() -> None:
-    world = World("a", "b")
-    assert world.send(NEW, [Late(answer(204), 0.3), HUNG]).status == 204
+def test_success_of_earlier_attempt_is_final() -> None:
+    simulation = Simulation("a", "b")
+    assert simulation.send(FRESH_PUT, [DelayedReply(response(204), 0.3), HUNG]).status == 204
 
 
-MAYBE = answer(504, b'{"code":"quorum_unmet","stored":"maybe"}')
-BUSY = answer(503, b'{"code":"overloaded","stored":"no"}')
-UNMET = answer(412, b'{"code":"precondition_failed","stored":"no"}')
-FORGOTTEN = answer(409, b'{"code":"outcome_forgotten","stored":"no"}')
+MAYBE_STORED = response(504, b'{"code":"quorum_unmet","stored":"maybe"}')
+BUSY = response(503, b'{"code":"overloaded","stored":"no"}')
+PRECONDITION_FAILED = response(412, b'{"code":"precondition_failed","stored":"no"}')
+FORGOTTEN = response(409, b'{"code":"outcome_forgotten","stored":"no"}')
 
 
 @pytest.mark.parametrize(
-    ("said", "kind", "is_unknown"),
+    ("script", "kind", "is_unknown"),
     [
-        (forever(MAYBE), Refused, True),
+        (forever(MAYBE_STORED), Refused, True),
         (forever(HUNG), Unavailable, True),
         ([BROKEN, *[BUSY] * 9], Refused, True),
         (forever(BUSY), Refused, False),
         (forever(REFUSED), Unavailable, False),
-        ([BROKEN, UNMET], PreconditionFailed, False),
+        ([BROKEN, PRECONDITION_FAILED], PreconditionFailed, False),
         ([BROKEN, FORGOTTEN], OutcomeForgotten, False),
     ],
 )
-def test_errors_tell_what_is_known(said: list[Said], kind: type, is_unknown: bool) -> None:
-    world = World("a", "b")
+def test_errors_report_whether_outcome_is_unknown(
+    script: list[ScriptedResult], kind: type, is_unknown: bool
+) -> None:
+    simulation = Simulation("a", "b")
     with pytest.raises(kind) as error:
-        world.run(TableCalls(world.delivery, "t").put("a", 1), iter(said))
+        simulation.run(TableCalls(simulation.delivery, "t").put("a", 1), iter(script))
     assert isinstance(error.value, OutcomeUnknown) is is_unknown
     if isinstance(error.value, OutcomeUnknown):
         assert len(error.value.idempotency_key) == 36
     assert error.value.may_be_stored is (is_unknown or kind is OutcomeForgotten)
 
 
-@pytest.mark.parametrize("caller", [Waiting, Awaiting], ids=["Client", "AsyncClient"])
-def test_a_kept_connection_that_ends_makes_another_attempt(caller: type[Caller]) -> None:
+@pytest.mark.parametrize("caller", [SyncCaller, AsyncCaller], ids=["Client", "AsyncClient"])
+def test_resend_on_closed_pooled_connection_counts_as_attempt(caller: type[Caller]) -> None:
     async def calls(server: Server) -> None:
         client = caller([server.url])
         await client.call("t", "put", "k", 1)
-        # The server may have the request, and so it was sent before.
-        server.drops = 1
+        # The server may have received the dropped request, so the resend is attempt 2.
+        server.writes_to_drop = 1
         await client.call("t", "put", "k", 2)
         await client.call("t", "put", "k", 3, idempotency_key="mine")
         await client.close()

@@ -1,241 +1,246 @@
-"""Which answers are repeated, where, and for how long. Nothing is sent here."""
+"""Tests retries, failover and hedging against simulated endpoints."""
 
 from __future__ import annotations
 
 import os
 
 import pytest
-from world import (
+from simulation import (
     BROKEN,
-    FINE,
+    DEFAULT_LATENCY,
     GET,
     HUNG,
+    OK,
     PUT,
     REFUSED,
-    TAKES,
     TIMEOUT,
-    Said,
-    World,
-    answer,
+    ScriptedResult,
+    Simulation,
     forever,
+    response,
 )
 
 from kinfold import Unavailable
 from kinfold.delivery import (
-    LOOK_EVERY,
-    LOOK_PATIENCE,
-    MAX_PAUSE,
+    MAX_ATTEMPTS,
+    MAX_RETRY_AFTER,
     MAX_TIMEOUTS,
-    MAX_TRIES,
-    WRITE_LOOK_PATIENCE,
+    PROBE_INTERVAL,
+    PROBE_TIMEOUT,
+    WRITE_PROBE_TIMEOUT,
 )
-from kinfold.messages import Kind, Request
-from kinfold.patience import AT_FIRST, LEAST, RESERVE, SHARE
+from kinfold.messages import Request, RequestKind
+from kinfold.patience import HEDGE_BURST, HEDGE_RATIO, INITIAL_HEDGE_DELAY, MIN_HEDGE_DELAY
 
 
 @pytest.mark.parametrize("status", [200, 204, 300, 400, 401, 403, 404, 409, 413, 422, 500, 507])
 @pytest.mark.parametrize("request_", [GET, PUT])
-def test_a_final_answer_is_not_asked_for_again(status: int, request_: Request) -> None:
-    world = World("a", "b")
-    assert world.send(request_, [answer(status)]).status == status
-    assert len(world.tried) == 1
+def test_final_response_is_not_retried(status: int, request_: Request) -> None:
+    simulation = Simulation("a", "b")
+    assert simulation.send(request_, [response(status)]).status == status
+    assert len(simulation.tried) == 1
 
 
 @pytest.mark.parametrize(
-    "said", [REFUSED, BROKEN, HUNG, answer(502), answer(503), answer(504)], ids=repr
+    "script", [REFUSED, BROKEN, HUNG, response(502), response(503), response(504)], ids=repr
 )
 @pytest.mark.parametrize("request_", [GET, PUT])
-def test_another_node_is_asked_at_once(said: Said, request_: Request) -> None:
-    world = World("a", "b")
-    assert world.send(request_, [said, FINE]).status == 200
-    assert sorted(world.tried) == ["a", "b"]
-    assert world.now - world.began <= AT_FIRST + WRITE_LOOK_PATIENCE + 2 * TAKES
+def test_transient_failure_fails_over_immediately(
+    script: ScriptedResult, request_: Request
+) -> None:
+    simulation = Simulation("a", "b")
+    assert simulation.send(request_, [script, OK]).status == 200
+    assert sorted(simulation.tried) == ["a", "b"]
+    assert (
+        simulation.now - simulation.started_at
+        <= INITIAL_HEDGE_DELAY + WRITE_PROBE_TIMEOUT + 2 * DEFAULT_LATENCY
+    )
 
 
-def test_limits_count_for_all_nodes_so_that_another_one_is_asked_later() -> None:
-    world = World("a", "b")
-    assert world.send(PUT, [answer(429, retry_after="2"), FINE]).status == 200
-    assert 2 <= world.pauses[0] < 3
+def test_rate_limit_backs_off_before_failover() -> None:
+    simulation = Simulation("a", "b")
+    assert simulation.send(PUT, [response(429, retry_after="2"), OK]).status == 200
+    assert 2 <= simulation.pauses[0] < 3
 
 
 @pytest.mark.parametrize(
-    ("said", "least", "most"),
+    ("script", "minimum", "maximum"),
     [
         ("2", 2, 2.5),
-        ("3600", MAX_PAUSE, MAX_PAUSE + 0.5),
+        ("3600", MAX_RETRY_AFTER, MAX_RETRY_AFTER + 0.5),
         ("Wed, 21 Oct 2026", 0, 0.5),
         ("²", 0, 1),
     ],
 )
-def test_a_pause_is_as_long_as_the_answer_says_within_bounds(
-    said: str, least: float, most: float
-) -> None:
-    world = World("a")
-    world.send(GET, [answer(503, retry_after=said), FINE])
-    assert least <= world.pauses[0] <= most
+def test_backoff_honors_capped_retry_after(script: str, minimum: float, maximum: float) -> None:
+    simulation = Simulation("a")
+    simulation.send(GET, [response(503, retry_after=script), OK])
+    assert minimum <= simulation.pauses[0] <= maximum
 
 
-def test_a_busy_cluster_is_asked_few_times_and_with_pauses() -> None:
-    world = World("a", "b", "c", "d")
-    assert world.send(GET, forever(answer(503, retry_after="1"))).status == 503
-    assert len(world.tried) == MAX_TRIES
-    assert world.pauses == sorted(world.pauses)
-    assert len(world.pauses) == MAX_TRIES - 2
-    assert sum(world.pauses) > 3
+def test_overloaded_cluster_gets_bounded_retries_with_backoff() -> None:
+    simulation = Simulation("a", "b", "c", "d")
+    assert simulation.send(GET, forever(response(503, retry_after="1"))).status == 503
+    assert len(simulation.tried) == MAX_ATTEMPTS
+    assert simulation.pauses == sorted(simulation.pauses)
+    assert len(simulation.pauses) == MAX_ATTEMPTS - 2
+    assert sum(simulation.pauses) > 3
 
 
-def test_nodes_that_are_starting_say_nothing_of_the_others() -> None:
-    world = World("a", "b", "c")
-    starting = answer(503, b'{"code": "not_ready"}', retry_after="1")
-    assert world.send(PUT, [starting, starting, FINE]).status == 200
-    assert world.pauses == []
+def test_starting_nodes_do_not_trigger_backoff() -> None:
+    simulation = Simulation("a", "b", "c")
+    starting = response(503, b'{"code": "not_ready"}', retry_after="1")
+    assert simulation.send(PUT, [starting, starting, OK]).status == 200
+    assert simulation.pauses == []
 
 
-def test_time_is_bounded() -> None:
-    world = World("a", "b", "c", "d", "e")
-    with pytest.raises(Unavailable, match="c: it did not answer in time"):
-        world.send(GET, forever(HUNG))
-    assert TIMEOUT <= world.now - world.began <= MAX_TIMEOUTS * TIMEOUT
+def test_call_has_deadline() -> None:
+    simulation = Simulation("a", "b", "c", "d", "e")
+    with pytest.raises(Unavailable, match="c: timed out"):
+        simulation.send(GET, forever(HUNG))
+    assert TIMEOUT <= simulation.now - simulation.started_at <= MAX_TIMEOUTS * TIMEOUT
 
 
-def test_an_outage_is_told_soon_and_says_what_to_do() -> None:
-    world = World("http://a:1", "http://b:2")
+def test_outage_fails_fast_with_advice() -> None:
+    simulation = Simulation("http://a:1", "http://b:2")
     with pytest.raises(Unavailable, match=r"http://b:2.*refused.*kinfold dev") as error:
-        world.send(PUT, forever(REFUSED))
+        simulation.send(PUT, forever(REFUSED))
     assert not error.value.may_be_stored
-    assert world.pauses == sorted(world.pauses)
-    assert 1 < sum(world.pauses) < 3
+    assert simulation.pauses == sorted(simulation.pauses)
+    assert 1 < sum(simulation.pauses) < 3
 
 
-def test_a_restart_of_the_only_node_is_waited_out() -> None:
-    assert World("a").send(PUT, [REFUSED, REFUSED, REFUSED, FINE]).status == 200
+def test_retries_span_restart_of_only_node() -> None:
+    assert Simulation("a").send(PUT, [REFUSED, REFUSED, REFUSED, OK]).status == 200
 
 
-MAYBE = b'{"code": "quorum_unmet", "stored": "maybe"}'
-NO = b'{"code": "overloaded", "stored": "no"}'
+MAYBE_STORED = b'{"code": "quorum_unmet", "stored": "maybe"}'
+NOT_STORED = b'{"code": "overloaded", "stored": "no"}'
 
 
 @pytest.mark.parametrize(
-    ("said", "is_uncertain"),
+    ("script", "is_uncertain"),
     [
-        ([answer(503, NO)] * MAX_TRIES, False),
-        ([answer(504, MAYBE)] * MAX_TRIES, True),
-        ([answer(502)] * MAX_TRIES, True),
-        # What came first may be stored, whatever came later.
-        ([BROKEN, *[answer(503, NO)] * MAX_TRIES], True),
-        ([HUNG, answer(400, NO)], True),
-        ([answer(504, MAYBE), answer(400, NO)], True),
-        ([answer(400)], False),
+        ([response(503, NOT_STORED)] * MAX_ATTEMPTS, False),
+        ([response(504, MAYBE_STORED)] * MAX_ATTEMPTS, True),
+        ([response(502)] * MAX_ATTEMPTS, True),
+        # The first attempt may have been stored, regardless of later responses.
+        ([BROKEN, *[response(503, NOT_STORED)] * MAX_ATTEMPTS], True),
+        ([HUNG, response(400, NOT_STORED)], True),
+        ([response(504, MAYBE_STORED), response(400, NOT_STORED)], True),
+        ([response(400)], False),
     ],
 )
-def test_a_write_says_whether_it_may_be_stored(said: list[Said], is_uncertain: bool) -> None:
-    assert World("a", "b").send(PUT, said).may_be_stored is is_uncertain
-    assert World("a", "b").send(GET, said).may_be_stored is False
+def test_failed_write_reports_may_be_stored(
+    script: list[ScriptedResult], is_uncertain: bool
+) -> None:
+    assert Simulation("a", "b").send(PUT, script).may_be_stored is is_uncertain
+    assert Simulation("a", "b").send(GET, script).may_be_stored is False
 
 
-def test_a_write_without_an_answer_may_be_stored() -> None:
+def test_write_without_response_may_be_stored() -> None:
     with pytest.raises(Unavailable, match="read before you write again") as error:
-        World("a", "b").send(PUT, forever(HUNG))
+        Simulation("a", "b").send(PUT, forever(HUNG))
     assert error.value.may_be_stored
 
 
-def test_a_dead_endpoint_is_asked_last_until_a_scout_finds_it() -> None:
-    world = World("a", "b")
-    world.send(GET, [REFUSED, FINE])
-    dead = world.tried[0]
-    world.tried.clear()
+def test_failed_endpoint_is_tried_last_until_refresh_succeeds() -> None:
+    simulation = Simulation("a", "b")
+    simulation.send(GET, [REFUSED, OK])
+    dead = simulation.tried[0]
+    simulation.tried.clear()
     for _ in range(4):
-        world.send(GET, [FINE])
-    assert dead not in world.tried
+        simulation.send(GET, [OK])
+    assert dead not in simulation.tried
 
-    world.now += 2
-    scout = world.nodes.take_scout()
-    assert scout is not None
-    world.run(scout, forever(answer(404)))
-    world.tried.clear()
+    simulation.now += 2
+    refresh = simulation.nodes.take_refresh()
+    assert refresh is not None
+    simulation.run(refresh, forever(response(404)))
+    simulation.tried.clear()
     for _ in range(4):
-        world.send(GET, [FINE])
-    assert dead in world.tried
+        simulation.send(GET, [OK])
+    assert dead in simulation.tried
 
 
-def test_one_scout_goes_at_a_time_and_none_for_one_endpoint() -> None:
-    world = World("a", "b")
-    assert world.nodes.take_scout() is not None
-    assert world.nodes.take_scout() is None
-    assert World("a").nodes.take_scout() is None
+def test_refresh_runs_once_and_only_with_several_endpoints() -> None:
+    simulation = Simulation("a", "b")
+    assert simulation.nodes.take_refresh() is not None
+    assert simulation.nodes.take_refresh() is None
+    assert Simulation("a").nodes.take_refresh() is None
 
 
 @pytest.mark.parametrize("request_", [GET, PUT])
-def test_a_node_that_hangs_costs_a_few_times_what_is_usual(request_: Request) -> None:
-    world = World("a", "b", "c")
+def test_hung_node_adds_bounded_latency(request_: Request) -> None:
+    simulation = Simulation("a", "b", "c")
     for _ in range(30):
-        world.send(request_, [FINE])
-    world.hung = {"a"}
-    world.tried.clear()
+        simulation.send(request_, [OK])
+    simulation.hung = {"a"}
+    simulation.tried.clear()
     longest = 0.0
     for _ in range(30):
-        began = world.now
-        world.send(request_, forever(FINE))
-        longest = max(longest, world.now - began)
-    look = WRITE_LOOK_PATIENCE if request_.is_write else 0
-    assert longest <= LEAST[request_.kind] + look + 2 * TAKES
-    assert world.tried.count("a") == 1, "it is asked last from then on"
+        started_at = simulation.now
+        simulation.send(request_, forever(OK))
+        longest = max(longest, simulation.now - started_at)
+    probe_time = WRITE_PROBE_TIMEOUT if request_.is_write else 0
+    assert longest <= MIN_HEDGE_DELAY[request_.kind] + probe_time + 2 * DEFAULT_LATENCY
+    assert simulation.tried.count("a") == 1, "the hung node should be tried last"
 
 
-@pytest.mark.parametrize("kind", [Kind.WRITE, Kind.OPERATE, Kind.MANY])
-def test_a_write_that_is_only_slow_is_sent_once(kind: Kind) -> None:
+@pytest.mark.parametrize("kind", [RequestKind.WRITE, RequestKind.OPERATE, RequestKind.MANY])
+def test_slow_write_is_not_hedged(kind: RequestKind) -> None:
     write = Request("POST", "/", table="t", partition_key=b"a", kind=kind)
-    world = World("a", "b", "c")
+    simulation = Simulation("a", "b", "c")
     for _ in range(30):
-        world.send(write, [FINE])
-    world.tried.clear()
-    world.takes = 5.0
-    assert world.send(write, forever(FINE)).status == 200
-    assert len(world.tried) == 1
+        simulation.send(write, [OK])
+    simulation.tried.clear()
+    simulation.latency = 5.0
+    assert simulation.send(write, forever(OK)).status == 200
+    assert len(simulation.tried) == 1
 
-    world.hung, world.takes = {"a"}, TAKES
+    simulation.hung, simulation.latency = {"a"}, DEFAULT_LATENCY
     for _ in range(3):
-        began = world.now
-        assert world.send(write, forever(FINE)).status == 200
-        assert world.now - began < 2
+        started_at = simulation.now
+        assert simulation.send(write, forever(OK)).status == 200
+        assert simulation.now - started_at < 2
 
 
-def test_a_cluster_that_is_slow_as_a_whole_is_hardly_asked_more() -> None:
-    world, count = World("a", "b", "c"), 200
+def test_hedge_budget_limits_load_on_slow_cluster() -> None:
+    simulation, count = Simulation("a", "b", "c"), 200
     for _ in range(count):
-        world.send(GET, [FINE])
-    world.tried.clear()
-    for turn in range(count):
-        # Just when one got used to it, it becomes slower.
-        world.takes = 0.05 * 2 ** (turn // 40)
-        world.send(GET, forever(FINE))
-    assert count < len(world.tried) <= count + RESERVE + SHARE * count
+        simulation.send(GET, [OK])
+    simulation.tried.clear()
+    for index in range(count):
+        # Double the latency whenever the estimator has adapted.
+        simulation.latency = 0.05 * 2 ** (index // 40)
+        simulation.send(GET, forever(OK))
+    assert count < len(simulation.tried) <= count + HEDGE_BURST + HEDGE_RATIO * count
 
 
-def test_who_waits_for_a_change_notices_that_the_node_hangs() -> None:
-    waits = Request("GET", "/v1/tables/t/changes?wait=30s", wait=30.0)
-    world = World("a", "b")
-    world.takes = 29.5
-    world.send(waits, [FINE])
-    assert len(world.tried) == 1, "it is only quiet, as it was asked to be"
-    assert world.looks == 29
+def test_long_poll_detects_hung_node() -> None:
+    long_poll = Request("GET", "/v1/tables/t/changes?wait=30s", wait=30.0)
+    simulation = Simulation("a", "b")
+    simulation.latency = 29.5
+    simulation.send(long_poll, [OK])
+    assert len(simulation.tried) == 1, "an idle long poll should not fail over"
+    assert simulation.probes == 29
 
-    began, world.hung, world.takes = world.now, {"a"}, TAKES
-    world.tried.clear()
+    started_at, simulation.hung, simulation.latency = simulation.now, {"a"}, DEFAULT_LATENCY
+    simulation.tried.clear()
     for _ in range(2):
-        world.send(waits, forever(FINE))
-    assert sorted(world.tried) == ["a", "b", "b"]
-    assert world.now - began <= LOOK_EVERY + LOOK_PATIENCE + 2 * TAKES
+        simulation.send(long_poll, forever(OK))
+    assert sorted(simulation.tried) == ["a", "b", "b"]
+    assert simulation.now - started_at <= PROBE_INTERVAL + PROBE_TIMEOUT + 2 * DEFAULT_LATENCY
 
 
-def test_a_forked_process_begins_anew() -> None:
-    world = World("a", "b")
-    parents = world.delivery.nodes
-    # As if a thread of the parent had it in this moment.
-    parents._lock.acquire()
+def test_fork_resets_endpoint_state() -> None:
+    simulation = Simulation("a", "b")
+    parent_nodes = simulation.delivery.nodes
+    # Simulate a parent thread that holds the lock during the fork.
+    parent_nodes._lock.acquire()
     child = os.fork()
     if not child:
-        world.send(GET, [REFUSED, FINE])
-        os._exit(world.delivery.nodes is parents)
+        simulation.send(GET, [REFUSED, OK])
+        os._exit(simulation.delivery.nodes is parent_nodes)
     assert os.waitpid(child, 0)[1] == 0
-    assert world.delivery.nodes is parents
+    assert simulation.delivery.nodes is parent_nodes

@@ -1,4 +1,4 @@
-"""What users notice of nodes that hang, die or ask for keys: as little as can be."""
+"""Tests the client against real nodes, including node failures and authentication."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from callers import Awaiting, Caller, Waiting
-from cluster import PROGRAM, Cluster, free_ports
-from world import World
+from callers import AsyncCaller, Caller, SyncCaller
+from cluster import BINARY, Cluster, free_ports
+from simulation import Simulation
 
 from kinfold import Client, Conflict, Get, Put, Refused, Unavailable
 from kinfold.batch import batch
@@ -25,13 +25,15 @@ from kinfold.calls import TableCalls
 from kinfold.messages import Reply
 from kinfold.pages import ChangePages, ListPages
 
-CALLERS = pytest.mark.parametrize("caller", [Waiting, Awaiting], ids=["Client", "AsyncClient"])
+CALLERS = pytest.mark.parametrize(
+    "caller", [SyncCaller, AsyncCaller], ids=["Client", "AsyncClient"]
+)
 
 
 @CALLERS
-def test_a_node_that_hangs_is_passed_over(caller: type[Caller], cluster: Cluster) -> None:
+def test_calls_fail_over_from_hung_node(caller: type[Caller], cluster: Cluster) -> None:
     async def calls() -> list[Any]:
-        # An operation waits until its item's first owner is taken for dead.
+        # An operation blocks until the item's first primary is detected as down.
         client = caller(cluster.endpoints, timeout=30.0)
         try:
             for n in range(20):
@@ -48,14 +50,16 @@ def test_a_node_that_hangs_is_passed_over(caller: type[Caller], cluster: Cluster
         cluster.resume("c")
 
 
-def test_keys_of_dots_reach_their_items(cluster: Cluster) -> None:
+def test_dot_and_percent_keys_round_trip(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         table, keys = client.table("profiles"), [".", "..", "%2E", "%", "+", "a b"]
         for key in keys:
             table.put(key, {"key": key})
         assert {table.get(key).value["key"] for key in (".", "..")} == {".", ".."}
-        found = {entry.key: entry.value["key"] for entry in table.list(page=2) if entry.key in keys}
-        assert all(found[key] == key for key in keys)
+        result = {
+            entry.key: entry.value["key"] for entry in table.list(page=2) if entry.key in keys
+        }
+        assert all(result[key] == key for key in keys)
 
 
 def test_threads_share_a_client(cluster: Cluster) -> None:
@@ -69,7 +73,7 @@ def test_threads_share_a_client(cluster: Cluster) -> None:
         assert visits.get("shared") == 30
 
 
-def test_versions_are_a_conflict_until_they_are_folded(cluster: Cluster) -> None:
+def test_siblings_raise_conflict_until_merged(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         lists = client.table("lists")
         for name in ("ann", "bob"):
@@ -87,26 +91,26 @@ def test_versions_are_a_conflict_until_they_are_folded(cluster: Cluster) -> None
         assert lists.get("conflict").value == ["ann", "bob"]
 
 
-def test_a_deletion_loses_against_what_it_had_not_seen(cluster: Cluster) -> None:
+def test_delete_loses_to_concurrent_write(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         lists = client.table("lists")
-        seen = lists.put("deleted", 1)
-        lists.put("deleted", 2, context=seen)
-        lists.delete("deleted", context=seen)
+        context = lists.put("deleted", 1)
+        lists.put("deleted", 2, context=context)
+        lists.delete("deleted", context=context)
         assert lists.get("deleted").value == 2
 
 
-def test_who_has_seen_nothing_deletes_nothing(cluster: Cluster) -> None:
+def test_delete_with_empty_context_is_noop(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         lists = client.table("lists")
-        seen = lists.get("unseen").context
+        context = lists.get("unseen").context
         lists.put("unseen", 1)
-        lists.delete("unseen", context=seen)
+        lists.delete("unseen", context=context)
         assert lists.get("unseen").value == 1
 
 
 @CALLERS
-def test_who_follows_hears_of_a_change(caller: type[Caller], cluster: Cluster) -> None:
+def test_long_poll_receives_change(caller: type[Caller], cluster: Cluster) -> None:
     async def follow() -> Any:
         client = caller(cluster.endpoints)
         try:
@@ -121,19 +125,19 @@ def test_who_follows_hears_of_a_change(caller: type[Caller], cluster: Cluster) -
     assert asyncio.run(follow()) == caller.__name__
 
 
-def test_calls_that_do_not_suit_the_table_say_what_does(cluster: Cluster) -> None:
+def test_sort_key_misuse_errors_include_hint(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         orders = client.table("orders")
-        for forgotten in (
+        for call_without_sort_key in (
             lambda: orders.get("ada"),
             lambda: orders.put("ada", 1),
             lambda: orders.delete("ada"),
             lambda: orders.operate("ada", {"add": 1}),
             lambda: client.batch([Put("orders", "ada", 1)]),
         ):
-            with pytest.raises(Refused, match=r'like \("ada", "0001"\)') as refused:
-                forgotten()
-            assert "{" not in refused.value.detail
+            with pytest.raises(Refused, match=r'like \("ada", "0001"\)') as error:
+                call_without_sort_key()
+            assert "{" not in error.value.detail
         with pytest.raises(Refused, match="in tables with sort keys only"):
             next(client.table("lists").list("ada"))
         with pytest.raises(TypeError, match="need a partition key"):
@@ -149,7 +153,7 @@ def test_an_update_without_a_result_writes_nothing(cluster: Cluster) -> None:
         assert lists.get("kept").value == [1]
 
 
-def test_an_update_reads_again_when_there_are_too_many_versions(cluster: Cluster) -> None:
+def test_update_retries_after_too_many_siblings(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         lists = client.table("lists")
         calls = []
@@ -157,7 +161,7 @@ def test_an_update_reads_again_when_there_are_too_many_versions(cluster: Cluster
         def change(value: Any) -> int:
             calls.append(value)
             if len(calls) == 1:
-                # So many others write between the read and the write of this update.
+                # Reach the sibling limit between this update's read and its write.
                 for n in range(100):
                     lists.put("full", n)
             return len(calls)
@@ -167,17 +171,17 @@ def test_an_update_reads_again_when_there_are_too_many_versions(cluster: Cluster
         assert calls == [None, 99]
 
 
-def test_what_does_not_fit_into_a_batch_is_asked_for_alone(cluster: Cluster) -> None:
+def test_gets_exceeding_batch_response_limit_are_sent_individually(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         text = "ü" * 500_000
         keys = [f"large{n}" for n in range(20)]
-        answers = client.batch([Put("profiles", key, text) for key in keys])
-        assert not [answer for answer in answers if isinstance(answer, Refused)]
-        found = client.batch([Get("profiles", key) for key in keys])
-        assert [getattr(answer, "value", answer) for answer in found] == [text] * len(keys)
+        responses = client.batch([Put("profiles", key, text) for key in keys])
+        assert not [response for response in responses if isinstance(response, Refused)]
+        result = client.batch([Get("profiles", key) for key in keys])
+        assert [getattr(response, "value", response) for response in result] == [text] * len(keys)
 
 
-def test_a_value_that_is_too_large_fails_alone(cluster: Cluster) -> None:
+def test_oversized_value_does_not_fail_batch(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         client.make_table("roomy", reconciler="lww", max_value_bytes="16MiB")
         puts = [
@@ -188,8 +192,8 @@ def test_a_value_that_is_too_large_fails_alone(cluster: Cluster) -> None:
             Put("profiles", "after", 1),
         ]
         before, large, larger, huge, after = client.batch(puts)
-        assert [getattr(one, "code", "") for one in (large, larger)] == ["too_large"] * 2
-        assert [type(one) for one in (before, huge, after)] == [str] * 3
+        assert [getattr(element, "code", "") for element in (large, larger)] == ["too_large"] * 2
+        assert [type(element) for element in (before, huge, after)] == [str] * 3
         assert client.table("profiles").get("after").exists
         assert len(client.table("roomy").get("huge").value) == 13 << 20
         client.drop_table("roomy")
@@ -198,17 +202,17 @@ def test_a_value_that_is_too_large_fails_alone(cluster: Cluster) -> None:
             client.table("roomy").get("huge")
 
 
-def test_a_list_is_shown_page_by_page_forth_and_back(cluster: Cluster) -> None:
+def test_pagination_works_in_both_directions(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         orders = client.table("orders")
         numbers = [f"{n:02}" for n in range(10)]
         client.batch([Put("orders", ("pages", number), number) for number in numbers])
-        for reverse, wanted in ((False, numbers[1:9]), (True, numbers[8:0:-1])):
+        for reverse, expected in ((False, numbers[1:9]), (True, numbers[8:0:-1])):
             options = {"start": "01", "end": "09", "reverse": reverse, "size": 3}
             pages = [orders.page("pages", **options)]
             while pages[-1].next:
                 pages.append(orders.page("pages", cursor=pages[-1].next, **options))
-            assert [entry.value for page in pages for entry in page] == wanted
+            assert [entry.value for page in pages for entry in page] == expected
             assert pages[0].previous is None
             back = pages[-1]
             for page in pages[-2::-1]:
@@ -216,29 +220,29 @@ def test_a_list_is_shown_page_by_page_forth_and_back(cluster: Cluster) -> None:
                 back = orders.page("pages", cursor=back.previous, **options)
                 assert [entry.value for entry in back] == [entry.value for entry in page]
             assert back.previous is None
-            forth = orders.page("pages", cursor=back.next, **options)
-            assert [entry.value for entry in forth] == [entry.value for entry in pages[1]]
-            forth = orders.page("pages", cursor=forth.next, **options)
-            assert [entry.value for entry in forth] == [entry.value for entry in pages[2]]
+            forward = orders.page("pages", cursor=back.next, **options)
+            assert [entry.value for entry in forward] == [entry.value for entry in pages[1]]
+            forward = orders.page("pages", cursor=forward.next, **options)
+            assert [entry.value for entry in forward] == [entry.value for entry in pages[2]]
         assert len(client.table("orders").page(size=4).entries) == 4
 
 
-def test_money_is_kept_digit_for_digit(cluster: Cluster) -> None:
+def test_decimals_are_stored_exactly(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         prices = client.table("profiles")
         price = {"price": Decimal("19.90"), "total": Decimal("100")}
         prices.put("price", price)
-        prices.update("price", lambda one: one | {"tax": Decimal("3.80")})
+        prices.update("price", lambda element: element | {"tax": Decimal("3.80")})
         price["tax"] = Decimal("3.80")
-        found = [
+        result = [
             prices.get("price").value,
-            *(one.value for one in client.batch([Get("profiles", "price")])),
+            *(element.value for element in client.batch([Get("profiles", "price")])),
         ]
-        found += [entry.value for entry in prices.list() if entry.key == "price"]
-        assert [str(one) for one in found] == [str(price)] * 3
+        result += [entry.value for entry in prices.list() if entry.key == "price"]
+        assert [str(element) for element in result] == [str(price)] * 3
 
 
-def test_proxies_of_the_environment_are_not_for_nodes(
+def test_proxy_environment_variables_are_ignored(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HTTP_PROXY", f"http://127.0.0.1:{free_ports(1)[0]}")
@@ -248,7 +252,7 @@ def test_proxies_of_the_environment_are_not_for_nodes(
         assert client.counter("counters").add("proxied") == 1
 
 
-FUNCTION = """
+SERVERLESS_FUNCTION = """
 import asyncio, sys
 from kinfold import AsyncClient, Client
 
@@ -261,9 +265,9 @@ loop.close()
 """
 
 
-def test_a_function_that_was_frozen_misses_no_connection(cluster: Cluster) -> None:
+def test_suspended_process_recovers_from_stale_connections(cluster: Cluster) -> None:
     with subprocess.Popen(
-        [sys.executable, "-W", "error", "-c", FUNCTION],
+        [sys.executable, "-W", "error", "-c", SERVERLESS_FUNCTION],
         env=os.environ | {"KINFOLD_ENDPOINT": cluster.endpoints[0]},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -275,7 +279,7 @@ def test_a_function_that_was_frozen_misses_no_connection(cluster: Cluster) -> No
         function.stdin.write("call\n")
         assert function.stdout.readline() == "2\n"
         function.send_signal(signal.SIGSTOP)
-        # All its connections end meanwhile.
+        # Break all connections while the process is suspended.
         cluster.kill("a")
         cluster.start("a")
         function.stdin.write("call\n")
@@ -284,32 +288,32 @@ def test_a_function_that_was_frozen_misses_no_connection(cluster: Cluster) -> No
 
 
 @pytest.mark.parametrize("page", [b"<html>", b'{"detail": "welcome"}', b"[]"])
-def test_another_web_server_is_not_taken_for_a_node(page: bytes) -> None:
-    world = World("a")
-    table = TableCalls(world.delivery, "t")
+def test_non_kinfold_server_is_detected(page: bytes) -> None:
+    simulation = Simulation("a")
+    table = TableCalls(simulation.delivery, "t")
     for steps in (
         table.get("a"),
         table.put("a", 1),
         table.delete("a"),
         table.operate("a", {"add": "apple"}),
-        ListPages(world.delivery, "t").next(),
-        ChangePages(world.delivery, "t").next(),
-        batch(world.delivery, [Get("t", "a")]),
+        ListPages(simulation.delivery, "t").next(),
+        ChangePages(simulation.delivery, "t").next(),
+        batch(simulation.delivery, [Get("t", "a")]),
     ):
-        with pytest.raises(Refused, match="not a kinfold node's: check the endpoint"):
-            world.run(steps, iter([Reply(200, {}, page)]))
+        with pytest.raises(Refused, match="not from a kinfold node: check the endpoint"):
+            simulation.run(steps, iter([Reply(200, {}, page)]))
 
 
-def test_without_any_node_it_says_so() -> None:
+def test_unreachable_endpoint_raises_unavailable() -> None:
     endpoint = f"http://127.0.0.1:{free_ports(1)[0]}"
     with Client(endpoint) as client, pytest.raises(Unavailable, match=endpoint):
         client.table("profiles").get("a")
 
 
 @pytest.fixture
-def closed_cluster(tmp_path: Path) -> Iterator[dict[str, Any]]:
-    """A cluster that asks for keys and speaks TLS, as `kinfold dev --secure` tells of it."""
-    command = [PROGRAM, "dev", "--secure", "--json", "--port-base", "0", "--data-dir", tmp_path]
+def secure_cluster(tmp_path: Path) -> Iterator[dict[str, Any]]:
+    """Starts a cluster with authentication and TLS, and yields its JSON description."""
+    command = [BINARY, "dev", "--secure", "--json", "--port-base", "0", "--data-dir", tmp_path]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL) as nodes:
         try:
             assert nodes.stdout is not None
@@ -318,14 +322,17 @@ def closed_cluster(tmp_path: Path) -> Iterator[dict[str, Any]]:
             nodes.kill()
 
 
-def test_a_closed_cluster_takes_those_with_a_key(closed_cluster: dict[str, Any]) -> None:
-    endpoints = [node["endpoint"] for node in closed_cluster["nodes"]]
-    key, ca = Path(closed_cluster["key_file"]).read_text(), closed_cluster["ca"]
+def test_secure_cluster_requires_access_key_and_tls(secure_cluster: dict[str, Any]) -> None:
+    endpoints = [node["endpoint"] for node in secure_cluster["nodes"]]
+    key, ca = Path(secure_cluster["key_file"]).read_text(), secure_cluster["ca"]
     with Client(endpoints, key=key, ca=ca) as client:
         assert client.counter("counters").add("visits") == 1
     with Client(endpoints, ca=ca) as client, pytest.raises(Refused, match="unauthenticated"):
         client.counter("counters").add("visits")
-    with Client(endpoints, key=key) as client, pytest.raises(Unavailable, match="`ca=` names"):
+    with (
+        Client(endpoints, key=key) as client,
+        pytest.raises(Unavailable, match="CA certificate as `ca=`"),
+    ):
         client.counter("counters").add("visits")
     plain = endpoints[0].replace("https", "http")
     with Client(plain, key=key) as client, pytest.raises(Refused, match="https://"):

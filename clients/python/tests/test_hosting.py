@@ -1,4 +1,4 @@
-"""One client for all workers of gunicorn, and for all tests of pytest-asyncio."""
+"""Tests sharing one client across gunicorn workers and pytest-asyncio event loops."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from cluster import PATIENCE, PROGRAM
+from cluster import BINARY, WAIT_TIMEOUT
 
 from kinfold import AsyncClient
 from kinfold.testing import Node
@@ -31,7 +31,7 @@ cursor = client.table("workers").cursor()
 def application(environ, start_response):
     visits.add("all")
     workers.add("all", os.getpid())
-    # A worker has one request at a time, so both have one when this ends.
+    # Block this worker until the other worker has also received a request.
     changes = client.table("workers").changes(cursor)
     while len(workers.get("all")) < 2:
         next(changes)
@@ -46,14 +46,12 @@ def node() -> Iterator[Node]:
         "visits": {"reconciler": "pn-counter"},
         "workers": {"reconciler": "or-set", "changes": "1h"},
     }
-    node = Node(tables, str(PROGRAM))
+    node = Node(tables, str(BINARY))
     yield node
     node.stop()
 
 
-def test_workers_of_gunicorn_share_a_client_that_was_used_before(
-    node: Node, tmp_path: Path
-) -> None:
+def test_gunicorn_workers_share_preloaded_client(node: Node, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
@@ -65,13 +63,13 @@ def test_workers_of_gunicorn_share_a_client_that_was_used_before(
             pass_fds=[listener.fileno()],
         )
 
-    def ask(_: int) -> int:
-        with urllib.request.urlopen(url, timeout=PATIENCE) as answer:
-            return int(answer.read())
+    def request(_: int) -> int:
+        with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT) as response:
+            return int(response.read())
 
     try:
         with ThreadPoolExecutor() as threads:
-            workers = set(threads.map(ask, range(2)))
+            workers = set(threads.map(request, range(2)))
     finally:
         server.terminate()
         server.wait()
@@ -86,8 +84,8 @@ def client(node: Node) -> AsyncClient:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("turn", [1, 2, 3])
-async def test_tests_with_a_loop_each_share_a_client(client: AsyncClient, turn: int) -> None:
-    # What the loop before left open warns now.
+async def test_client_is_shared_across_per_test_event_loops(client: AsyncClient, turn: int) -> None:
+    # Trigger warnings for any connections that the previous loop leaked.
     gc.collect()
     visits = client.counter("visits")
     await asyncio.gather(*(visits.add("tests") for _ in range(5)))

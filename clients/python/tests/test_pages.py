@@ -1,11 +1,11 @@
-"""Lists and changes go on by themselves, and from where a reader stopped."""
+"""Tests pagination and resumption of scans and the change feed."""
 
 from __future__ import annotations
 
 import json
 from typing import Any
 
-from world import World
+from simulation import Simulation
 
 from kinfold.messages import Reply
 from kinfold.pages import ChangePages, ListPages
@@ -17,37 +17,37 @@ def page(keys: str, cursor: str | None) -> Reply:
     return Reply(200, {}, json.dumps({"items": items, "cursor": cursor}).encode())
 
 
-def read(world: World, pages: Any, answers: list[Reply]) -> list[Any]:
-    """What comes of these answers, which must all be asked for unless it follows for ever."""
-    found = []
-    for answer in answers:
+def read(simulation: Simulation, pages: Any, responses: list[Reply]) -> list[Any]:
+    """Feeds all scripted responses to a page reader and returns the entries."""
+    result = []
+    for response in responses:
         assert pages.more
-        found += world.run(pages.next(), iter([answer]))
-    return found
+        result += simulation.run(pages.next(), iter([response]))
+    return result
 
 
-def test_a_list_ends_where_nothing_follows() -> None:
-    world = World("a")
-    pages = ListPages(world.delivery, "t")
-    # A page may be empty, and yet more follow.
-    found = read(world, pages, [page("ab", "1"), page("", "2"), page("c", None)])
-    assert [entry.key for entry in found] == ["a", "b", "c"]
+def test_scan_stops_at_null_cursor() -> None:
+    simulation = Simulation("a")
+    pages = ListPages(simulation.delivery, "t")
+    # An empty page does not end the scan.
+    result = read(simulation, pages, [page("ab", "1"), page("", "2"), page("c", None)])
+    assert [entry.key for entry in result] == ["a", "b", "c"]
     assert not pages.more
 
 
-def test_a_page_is_filled_from_short_ones() -> None:
-    world = World("a")
-    steps = one_page(world.delivery, "t", size=3)
-    found = world.run(steps, iter([page("a", "1"), page("", "2"), page("bc", "3")]))
-    assert [entry.key for entry in found] == ["a", "b", "c"]
-    assert found.next
+def test_page_is_filled_from_short_responses() -> None:
+    simulation = Simulation("a")
+    steps = one_page(simulation.delivery, "t", size=3)
+    result = simulation.run(steps, iter([page("a", "1"), page("", "2"), page("bc", "3")]))
+    assert [entry.key for entry in result] == ["a", "b", "c"]
+    assert result.next
 
 
-def test_who_stops_within_a_page_of_changes_gets_it_again() -> None:
-    world = World("a")
-    pages = ChangePages(world.delivery, "t", "0", None)
-    found = read(world, pages, [page("abc", "1"), page("d", "2"), page("", "3")])
-    assert [(change.key, change.cursor) for change in found] == [
+def test_change_cursor_advances_only_at_page_boundary() -> None:
+    simulation = Simulation("a")
+    pages = ChangePages(simulation.delivery, "t", "0", None)
+    result = read(simulation, pages, [page("abc", "1"), page("d", "2"), page("", "3")])
+    assert [(change.key, change.cursor) for change in result] == [
         ("a", "0"),
         ("b", "0"),
         ("c", "1"),
@@ -56,8 +56,8 @@ def test_who_stops_within_a_page_of_changes_gets_it_again() -> None:
     assert not pages.more
 
 
-def test_who_waits_for_changes_never_ends() -> None:
-    world = World("a")
-    pages = ChangePages(world.delivery, "t", None, "30s")
-    assert read(world, pages, [page("", "1"), page("", "2"), page("a", "3")])[0].cursor == "3"
+def test_long_polling_continues_after_empty_pages() -> None:
+    simulation = Simulation("a")
+    pages = ChangePages(simulation.delivery, "t", None, "30s")
+    assert read(simulation, pages, [page("", "1"), page("", "2"), page("a", "3")])[0].cursor == "3"
     assert pages.more

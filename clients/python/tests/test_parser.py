@@ -1,55 +1,59 @@
-"""Answers are read alike by both parsers, however their bytes come."""
+"""Tests that both HTTP parsers agree, however the input is fragmented."""
 
 from __future__ import annotations
 
 import pytest
 
-from kinfold.parser import BadAnswer, Parser, PlainParser, QuickParser
+from kinfold.parser import H11Parser, HttptoolsParser, InvalidResponse, Parser
 
-PARSERS = pytest.mark.parametrize("make", [QuickParser, PlainParser])
-LENGTH = b"HTTP/1.1 200 OK\r\nETag: x\r\nContent-Length: 3\r\n\r\nabc"
-CHUNKS = (
+PARSERS = pytest.mark.parametrize("parser_type", [HttptoolsParser, H11Parser])
+FIXED_LENGTH = b"HTTP/1.1 200 OK\r\nETag: x\r\nContent-Length: 3\r\n\r\nabc"
+CHUNKED = (
     b"HTTP/1.1 100 Continue\r\nA: b\r\n\r\n"
     b"HTTP/1.1 300 Multiple\r\nETag: x\r\nTransfer-Encoding: chunked\r\n\r\n"
     b"2;a=b\r\nab\r\n1\r\nc\r\n0\r\nTrailer: t\r\n\r\n"
 )
-NOTHING = b"HTTP/1.1 204 No Content\r\nETag: x\r\nConnection: close\r\n\r\n"
+NO_CONTENT = b"HTTP/1.1 204 No Content\r\nETag: x\r\nConnection: close\r\n\r\n"
 
 
 @PARSERS
 @pytest.mark.parametrize(
-    ("said", "status", "body", "may_go_on"),
-    [(LENGTH, 200, b"abc", True), (CHUNKS, 300, b"abc", True), (NOTHING, 204, b"", False)],
+    ("data", "status", "body", "keep_alive"),
+    [
+        (FIXED_LENGTH, 200, b"abc", True),
+        (CHUNKED, 300, b"abc", True),
+        (NO_CONTENT, 204, b"", False),
+    ],
 )
 @pytest.mark.parametrize("size", [1, 7, 1000])
-def test_an_answer_is_whole_at_its_last_byte(
-    make: type[Parser], said: bytes, status: int, body: bytes, may_go_on: bool, size: int
+def test_response_completes_at_last_byte(
+    parser_type: type[Parser], data: bytes, status: int, body: bytes, keep_alive: bool, size: int
 ) -> None:
-    answer = make()
-    pieces = [said[at : at + size] for at in range(0, len(said), size)]
-    assert [answer.feed(piece) for piece in pieces] == [False] * (len(pieces) - 1) + [True]
-    assert (answer.status, answer.body(), answer.may_go_on) == (status, body, may_go_on)
-    assert answer.headers["etag"] == "x"
-    assert "a" not in answer.headers
+    response = parser_type()
+    pieces = [data[offset : offset + size] for offset in range(0, len(data), size)]
+    assert [response.feed(piece) for piece in pieces] == [False] * (len(pieces) - 1) + [True]
+    assert (response.status, response.body(), response.keep_alive) == (status, body, keep_alive)
+    assert response.headers["etag"] == "x"
+    assert "a" not in response.headers
 
 
 @PARSERS
-def test_an_answer_may_end_with_its_connection(make: type[Parser]) -> None:
-    answer = make()
-    assert not answer.feed(b"HTTP/1.0 200 OK\r\n\r\nabc")
-    assert answer.feed(b"")
-    assert (answer.body(), answer.may_go_on) == (b"abc", False)
+def test_body_can_be_delimited_by_eof(parser_type: type[Parser]) -> None:
+    response = parser_type()
+    assert not response.feed(b"HTTP/1.0 200 OK\r\n\r\nabc")
+    assert response.feed(b"")
+    assert (response.body(), response.keep_alive) == (b"abc", False)
 
 
 @PARSERS
 @pytest.mark.parametrize(
-    "said", [b"", b"HTTP/1.1 200", LENGTH[:-1], CHUNKS[:-1], b"SSH-2.0\r\n\r\n"]
+    "data", [b"", b"HTTP/1.1 200", FIXED_LENGTH[:-1], CHUNKED[:-1], b"SSH-2.0\r\n\r\n"]
 )
-def test_what_is_no_answer_or_breaks_off_is_an_error(make: type[Parser], said: bytes) -> None:
+def test_malformed_or_truncated_response_raises(parser_type: type[Parser], data: bytes) -> None:
     def read() -> None:
-        answer = make()
-        assert not (said and answer.feed(said))
-        answer.feed(b"")
+        response = parser_type()
+        assert not (data and response.feed(data))
+        response.feed(b"")
 
-    with pytest.raises(BadAnswer):
+    with pytest.raises(InvalidResponse):
         read()

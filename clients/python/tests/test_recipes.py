@@ -1,4 +1,4 @@
-"""The recipes for strict tables in the docs, as they are written there."""
+"""Runs the manual's code examples for strict tables."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from cluster import PROGRAM, REPOSITORY
+from cluster import BINARY, REPOSITORY
 
 from kinfold import Client, PreconditionFailed
 from kinfold.testing import Node
@@ -14,13 +14,13 @@ from kinfold.testing import Node
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    node = Node({}, str(PROGRAM))
+    node = Node({}, str(BINARY))
     yield node
     node.stop()
 
 
 def run(page: str, heading: str, names: dict[str, Any]) -> None:
-    """Runs the first recipe below a heading."""
+    """Executes the first Python code block after a heading."""
     text = (REPOSITORY / "docs" / page).read_text()
     recipe = text[text.index(heading) :].partition("```python\n")[2].partition("```")[0]
     exec(recipe, names)
@@ -35,11 +35,11 @@ def test_transactions(
     accounts = names["client"].table("accounts")
     for name in ("ada", "bob"):
         accounts.put(name, 15)
-    run("strict.md", "## Transactions", names)
+    run("strict-tables.md", "## Transactions", names)
     assert [accounts.get(name).value for name in ("ada", "bob")] == [5, 25]
     with pytest.raises(ValueError, match="not enough"):
         names["client"].transact(names["transfer"])
-    run("strict.md", "### Unique e-mail addresses", names)
+    run("strict-tables.md", "### Unique constraints", names)
     assert capsys.readouterr().out == "emails\n"
     names["change_email"]("user-1", "ada@example.org")
     names["register"]("user-2", "ada@example.com")
@@ -47,17 +47,17 @@ def test_transactions(
 
 
 class Deposed(Exception):
-    """Ends a leader's work."""
+    """Raised to stop the leader's work loop."""
 
 
-def test_a_lock_a_leader_and_a_unique_name(
+def test_lock_leader_election_and_unique_name_examples(
     node: Node, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("KINFOLD_ENDPOINT", ",".join(node.endpoints))
     names: dict[str, Any] = {}
-    run("strict.md", "## A lock", names)
+    run("strict-tables.md", "## Distributed locks", names)
     assert names["locks"].get("report").value is None
-    run("strict.md", "## A leader", names)
+    run("strict-tables.md", "## Leader election", names)
     terms: list[int] = []
 
     def work(term: int) -> None:
@@ -65,7 +65,7 @@ def test_a_lock_a_leader_and_a_unique_name(
         if len(terms) % 3 == 0:
             raise Deposed
 
-    # The second one has to wait until the first one's time is over.
+    # The second candidate must wait for the first one's lease to expire.
     for me in ("a", "b"):
         with pytest.raises(Deposed):
             names["lead"]("boss", me, work, lease=1)
@@ -75,5 +75,5 @@ def test_a_lock_a_leader_and_a_unique_name(
     with pytest.raises(PreconditionFailed):
         names["locks"].put("boss", "c", if_absent=True)
 
-    run("clients.md", "### A unique name", {})
+    run("clients.md", "## Conditional writes", {})
     assert capsys.readouterr().out.endswith("\nTrue False\n")

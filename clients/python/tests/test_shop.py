@@ -1,4 +1,4 @@
-"""The examples work, also while nodes are killed and started again beneath them."""
+"""Tests the examples, including while nodes crash and restart."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PROGRAM, REPOSITORY, Cluster
+from cluster import BINARY, REPOSITORY, Cluster
 
 from kinfold import Client
 
@@ -24,8 +24,8 @@ TABLES = {
     "sessions": {"reconciler": "lww", "expire_after": "30m"},
     "raw": {},
 }
-TILLS = 4
-"""They are open at the same time, until every node has died once."""
+WORKERS = 4
+"""Number of concurrent workers. They run until every node has been restarted once."""
 
 
 @pytest.fixture(scope="module")
@@ -36,34 +36,34 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def run(program: str, cluster: Cluster) -> str:
-    """What a program prints that was written for `kinfold dev`."""
+    """Runs a script written for `kinfold dev` against the test cluster, and returns its output."""
     ports = [endpoint.rpartition(":")[2] for endpoint in cluster.endpoints]
-    for usual, port in zip(("8101", "8102", "8103"), ports, strict=True):
-        assert usual in program
-        program = program.replace(usual, port)
+    for default_port, port in zip(("8101", "8102", "8103"), ports, strict=True):
+        assert default_port in program
+        program = program.replace(default_port, port)
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
-def test_the_readme_is_right(cluster: Cluster) -> None:
+def test_readme_example(cluster: Cluster) -> None:
     readme = (REPOSITORY / "clients/python/README.md").read_text()
     program = readme.partition("```python\n")[2].partition("```")[0]
     assert run(program, cluster) == "{'apple': 2}\n['ann']\n"
 
 
-def test_the_fixtures_are_right(tmp_path: Path) -> None:
-    page = (REPOSITORY / "docs/testing.md").read_text()
+def test_documented_pytest_fixtures(tmp_path: Path) -> None:
+    page = (REPOSITORY / "docs/clients.md").read_text()
     for block in page.split("```python\n# ")[1:]:
         name, _, program = block.partition("```")[0].partition("\n")
         (tmp_path / name).write_text(program)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", tmp_path]
-    environment = {**os.environ, "KINFOLD_BIN": str(PROGRAM)}
+    environment = {**os.environ, "KINFOLD_BIN": str(BINARY)}
     done = subprocess.run(command, capture_output=True, text=True, env=environment, cwd=tmp_path)
     assert "2 passed" in done.stdout, done.stdout + done.stderr
 
 
-def test_the_shop_shows_itself(cluster: Cluster) -> None:
+def test_shop_example_output(cluster: Cluster) -> None:
     printed = run((REPOSITORY / "examples/shop/shop.py").read_text(), cluster)
     assert printed == "{'city': 'London', 'name': 'Ada'} [{'apple': 2}]\n"
 
@@ -78,14 +78,14 @@ def shop_class() -> Any:
     return module.Shop
 
 
-def test_a_shop_loses_nothing_and_hears_of_nothing(cluster: Cluster) -> None:
-    over = threading.Event()
+def test_shop_has_no_errors_or_lost_writes_during_restarts(cluster: Cluster) -> None:
+    stop = threading.Event()
 
-    def serve(shop: Any, till: int) -> list[str]:
-        """Serves one customer after the other; says whom."""
+    def serve(shop: Any, worker: int) -> list[str]:
+        """Places orders for new customers until stopped, and returns their names."""
         served: list[str] = []
-        while not over.is_set():
-            customer = f"customer {till}-{len(served)}"
+        while not stop.is_set():
+            customer = f"customer {worker}-{len(served)}"
             token = shop.log_in(customer)
             shop.people.set(customer, {"name": customer})
             shop.people.set(customer, {"vip": True})
@@ -98,20 +98,20 @@ def test_a_shop_loses_nothing_and_hears_of_nothing(cluster: Cluster) -> None:
             served.append(customer)
         return served
 
-    with Client(cluster.endpoints) as client, ThreadPoolExecutor(TILLS) as threads:
+    with Client(cluster.endpoints) as client, ThreadPoolExecutor(WORKERS) as threads:
         shop = shop_class()(client)
-        tills = [threads.submit(serve, shop, till) for till in range(TILLS)]
+        workers = [threads.submit(serve, shop, worker) for worker in range(WORKERS)]
         try:
             for name in "abc":
                 cluster.kill(name)
                 cluster.start(name)
         finally:
-            over.set()
-        for till in tills:
-            served = till.result()
+            stop.set()
+        for worker in workers:
+            served = worker.result()
             assert served
             for customer in served:
                 assert shop.people.get(customer) == {"name": customer, "vip": True}
                 assert [order.value for order in shop.orders.list(customer)] == [{"apple": 2}]
-                # Nor has a node brought back what it had stored when it died.
+                # A restarted node must not resurrect a deleted cart.
                 assert shop.carts.get(customer) == {}

@@ -1,4 +1,4 @@
-"""Transactions: what they send, and when their function runs again."""
+"""Tests transaction commit requests and retries."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from world import World
+from simulation import Simulation
 
 from kinfold import OperationRefused, PreconditionFailed, Refused, Transaction
 from kinfold.messages import Outcome, Reply
@@ -28,19 +28,19 @@ ABSENT = Reply(404, {"kinfold-context": ""}, b'{"code": "not_found"}')
 DONE = Reply(200, {}, b'{"answers": []}')
 
 
-def refused(*answers: dict[str, Any]) -> Reply:
-    """What a node says to a transaction with something in its way."""
-    said = {"code": "transaction_refused", "detail": "no", "answers": answers}
-    return Reply(409, {}, json.dumps(said).encode())
+def aborted_reply(*responses: dict[str, Any]) -> Reply:
+    """Builds the response to an aborted transaction."""
+    body = {"code": "transaction_refused", "detail": "no", "answers": responses}
+    return Reply(409, {}, json.dumps(body).encode())
 
 
 NOT_DONE = {"status": 424, "code": "not_done", "detail": "not done"}
 CHANGED = {"status": 412, "code": "precondition_failed", "detail": "changed", "etag": '"8"'}
 
 
-def begun(said: Iterator[Outcome]) -> tuple[World, Transaction]:
-    world = World("a")
-    return world, Transaction(lambda steps: world.run(steps, said), world.delivery)
+def begin(script: Iterator[Outcome]) -> tuple[Simulation, Transaction]:
+    simulation = Simulation("a")
+    return simulation, Transaction(lambda steps: simulation.run(steps, script), simulation.delivery)
 
 
 def move(transaction: Transaction) -> None:
@@ -51,51 +51,51 @@ def move(transaction: Transaction) -> None:
     transaction.operate("t", ("c", "1"), {"add": 1})
 
 
-def test_what_was_read_must_still_be_so() -> None:
-    _, transaction = begun(iter([ITEM, ABSENT]))
+def test_reads_become_preconditions() -> None:
+    _, transaction = begin(iter([ITEM, ABSENT]))
     move(transaction)
-    shown = [
-        (verb, {name: said for name, said in fields.items() if not name.endswith("base64")})
+    requests = [
+        (verb, {name: value for name, value in fields.items() if not name.endswith("base64")})
         for _, verb, fields in transaction._requests()
     ]
     json_type = "application/json"
-    assert shown == [
+    assert requests == [
         ("put", {"table": "t", "if_match": ETAG, "value": 4, "content_type": json_type}),
         ("check", {"table": "t", "if_none_match": "*"}),
         ("operation", {"table": "t", "body": {"add": 1}}),
     ]
 
 
-def ran(answer: Reply, runs: int) -> bool:
-    """Whether a transaction is done that ran so many times, and is answered like this."""
-    world, transaction = begun(iter([ITEM, ABSENT]))
+def try_commit(response: Reply, runs: int) -> bool:
+    """Returns whether attempt number `runs` commits when the server sends `response`."""
+    simulation, transaction = begin(iter([ITEM, ABSENT]))
     move(transaction)
-    done: bool = world.run(commit(world.delivery, transaction, runs), iter([answer]))
+    done: bool = simulation.run(commit(simulation.delivery, transaction, runs), iter([response]))
     return done
 
 
-def test_it_runs_again_when_others_were_faster() -> None:
-    assert ran(DONE, 1)
-    assert not ran(refused(CHANGED, NOT_DONE, NOT_DONE), 1)
+def test_conflict_is_retried() -> None:
+    assert try_commit(DONE, 1)
+    assert not try_commit(aborted_reply(CHANGED, NOT_DONE, NOT_DONE), 1)
     with pytest.raises(PreconditionFailed, match="changed"):
-        ran(refused(CHANGED, NOT_DONE, NOT_DONE), MAX_RUNS)
+        try_commit(aborted_reply(CHANGED, NOT_DONE, NOT_DONE), MAX_RUNS)
 
 
-def test_what_would_fail_again_is_an_error() -> None:
+def test_permanent_failure_is_not_retried() -> None:
     forbidden = {"status": 409, "code": "operation_refused", "detail": "below zero"}
     with pytest.raises(OperationRefused, match="below zero"):
-        ran(refused(NOT_DONE, NOT_DONE, forbidden), 1)
-    world, transaction = begun(iter([]))
+        try_commit(aborted_reply(NOT_DONE, NOT_DONE, forbidden), 1)
+    simulation, transaction = begin(iter([]))
     transaction.put("t", "a", 1, if_absent=True)
     with pytest.raises(PreconditionFailed) as caught:
-        world.run(commit(world.delivery, transaction, 1), iter([refused(CHANGED)]))
+        simulation.run(commit(simulation.delivery, transaction, 1), iter([aborted_reply(CHANGED)]))
     assert (caught.value.table, caught.value.etag) == ("t", '"8"')
     with pytest.raises(Refused, match="strict"):
-        ran(Reply(400, {}, b'{"code": "not_strict", "detail": "strict tables only"}'), 1)
+        try_commit(Reply(400, {}, b'{"code": "not_strict", "detail": "strict tables only"}'), 1)
 
 
 def test_an_item_is_written_once_and_not_read_afterwards() -> None:
-    _, transaction = begun(iter([]))
+    _, transaction = begin(iter([]))
     transaction.delete("t", "a")
     with pytest.raises(ValueError, match="twice"):
         transaction.put("t", "a", 1)
@@ -103,7 +103,7 @@ def test_an_item_is_written_once_and_not_read_afterwards() -> None:
         transaction.get("t", "a")
 
 
-def test_nothing_is_sent_for_nothing() -> None:
-    world, transaction = begun(iter([]))
-    assert world.run(commit(world.delivery, transaction, 1), iter([]))
-    assert not world.tried
+def test_empty_transaction_sends_nothing() -> None:
+    simulation, transaction = begin(iter([]))
+    assert simulation.run(commit(simulation.delivery, transaction, 1), iter([]))
+    assert not simulation.tried

@@ -1,4 +1,4 @@
-"""A client of kinfold, the replicated store whose conflicts are folded."""
+"""Python client for the kinfold distributed key-value store."""
 
 from .async_client import AsyncClient
 from .async_datatypes import AsyncCart, AsyncCounter, AsyncMap, AsyncSet

@@ -1,4 +1,4 @@
-"""The client that awaits."""
+"""The asyncio client."""
 
 from __future__ import annotations
 
@@ -10,20 +10,23 @@ from typing import Any
 from .async_datatypes import AsyncCart, AsyncCounter, AsyncMap, AsyncSet
 from .async_table import AsyncTable
 from .batch import Answer, Ask, batch
-from .definitions import drop, make, read
+from .definitions import drop_table, make_table, read_tables
 from .delivery import Delivery
 from .endpoints import endpoints as read_endpoints
 from .errors import Closed
-from .messages import Outcome, Pause, Scout, Send, Steps, T
-from .streams import Flights, Loops
+from .messages import Outcome, Pause, Send, Spawn, Steps, T
+from .streams import LoopPools, RequestGroup
 from .targets import targets
 from .transactions import MAX_RUNS, AsyncTransaction, AsyncWork, commit
 
 
 class AsyncClient:
-    """The same as `Client` for asyncio: calls are awaited, and lists and changes are gone through
-    with `async for`. It may be used in several event loops, also in threads of their own: each has
-    its own connections, which end with it."""
+    """The asyncio equivalent of `Client`. Await its calls, and iterate over scans and change feeds
+    with `async for`.
+
+    Several event loops may share a client, even across threads. Each loop has its own connections,
+    which close when the loop shuts down.
+    """
 
     def __init__(
         self,
@@ -33,10 +36,10 @@ class AsyncClient:
         ca: str | None = None,
         timeout: float = 10.0,
     ) -> None:
-        found = read_endpoints(endpoints)
-        self._loops = Loops(targets(found, key, ca))
-        self._delivery = Delivery(found, timeout)
-        self._scouts: set[asyncio.Task[None]] = set()
+        urls = read_endpoints(endpoints)
+        self._loops = LoopPools(targets(urls, key, ca))
+        self._delivery = Delivery(urls, timeout)
+        self._background_tasks: set[asyncio.Task[None]] = set()
         self._is_closed = False
 
     def table(self, name: str) -> AsyncTable:
@@ -44,32 +47,32 @@ class AsyncClient:
         return AsyncTable(self._run, self._delivery, name)
 
     def cart(self, name: str) -> AsyncCart:
-        """A table whose reconciler is `or-cart`."""
+        """Returns a handle to an `or-cart` table."""
         return AsyncCart(self.table(name))
 
     def counter(self, name: str) -> AsyncCounter:
-        """A table whose reconciler is `pn-counter`, or `counter` if it is a strict one."""
+        """Returns a handle to a `pn-counter` table or a strict `counter` table."""
         return AsyncCounter(self.table(name))
 
     def set(self, name: str) -> AsyncSet:
-        """A table whose reconciler is `or-set`."""
+        """Returns a handle to an `or-set` table."""
         return AsyncSet(self.table(name))
 
     def map(self, name: str) -> AsyncMap:
-        """A table whose reconciler is `lww-map`."""
+        """Returns a handle to an `lww-map` table."""
         return AsyncMap(self.table(name))
 
     async def tables(self) -> dict[str, dict[str, Any]]:
         """See `Client.tables`."""
-        return await self._run(read(self._delivery))
+        return await self._run(read_tables(self._delivery))
 
     async def make_table(self, name: str, **settings: Any) -> None:
         """See `Client.make_table`."""
-        await self._run(make(self._delivery, name, settings))
+        await self._run(make_table(self._delivery, name, settings))
 
     async def drop_table(self, name: str) -> None:
         """See `Client.drop_table`."""
-        await self._run(drop(self._delivery, name))
+        await self._run(drop_table(self._delivery, name))
 
     async def batch(self, asks: Iterable[Ask]) -> list[Answer]:
         """See `Client.batch`."""
@@ -88,12 +91,12 @@ class AsyncClient:
         """Closes the connections of this process."""
         self._is_closed = True
         loop = asyncio.get_running_loop()
-        scouts = [scout for scout in self._scouts if scout.get_loop() is loop]
-        for scout in scouts:
-            scout.cancel()
-        await asyncio.gather(*scouts, return_exceptions=True)
+        tasks = [task for task in self._background_tasks if task.get_loop() is loop]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
         self._loops.close()
-        # They are closed in the next turn of the loop.
+        # Transports close on the next iteration of the event loop.
         await asyncio.sleep(0)
 
     async def __aenter__(self) -> AsyncClient:
@@ -108,26 +111,26 @@ class AsyncClient:
         await self.close()
 
     async def _run(self, steps: Steps[T]) -> T:
-        """Carries out the steps of a call."""
+        """Executes a call's I/O steps and returns its result."""
         if self._is_closed:
             raise Closed
         outcome: Outcome = None
-        flights = Flights(await self._loops.here())
+        requests = RequestGroup(await self._loops.current())
         try:
             while True:
                 step = steps.send(outcome)
                 outcome = None
                 if isinstance(step, Send):
-                    outcome = await flights.take(step)
+                    outcome = await requests.execute(step)
                 elif isinstance(step, Pause):
                     await asyncio.sleep(step.seconds)
-                elif isinstance(step, Scout):
-                    # The loop knows its tasks weakly.
-                    scout = asyncio.create_task(self._run(step.steps))
-                    self._scouts.add(scout)
-                    scout.add_done_callback(self._scouts.discard)
+                elif isinstance(step, Spawn):
+                    # The event loop holds only weak references to its tasks.
+                    task = asyncio.create_task(self._run(step.steps))
+                    self._background_tasks.add(task)
+                    task.add_done_callback(self._background_tasks.discard)
         except StopIteration as end:
             result: T = end.value
             return result
         finally:
-            flights.end()
+            requests.cancel_all()

@@ -1,4 +1,4 @@
-"""The tables of the client that awaits. `Table` says what the calls do."""
+"""The asynchronous table handle. `Table` documents the methods."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class AsyncRun(Protocol):
 
 
 class AsyncTable:
-    """A table of a cluster: see `Table`."""
+    """The asyncio equivalent of `Table`."""
 
     def __init__(self, run: AsyncRun, delivery: Delivery, name: str) -> None:
         self._run = run
@@ -60,7 +60,7 @@ class AsyncTable:
         fold: Fold | None = None,
         **options: Unpack[UpdateOptions],
     ) -> Any:
-        """Reads, changes and writes a value: see `Table.update`. `change` and `fold` are plain
+        """Performs a read-modify-write: see `Table.update`. `change` and `fold` must be synchronous
         functions."""
         return await self._run(self._calls.update(key, change, fold, **options))
 
@@ -71,27 +71,27 @@ class AsyncTable:
     async def list(
         self, partition_key: Part | None = None, **options: Unpack[ListOptions]
     ) -> AsyncIterator[Entry]:
-        """The items of a partition key, or of the table: see `Table.list`."""
+        """Iterates over the items of a partition key or table: see `Table.list`."""
         pages = ListPages(self._delivery, self._name, partition_key, **options)
         while pages.more:
             for entry in await self._run(pages.next()):
                 yield entry
 
     async def page(self, partition_key: Part | None = None, **options: Unpack[PageOptions]) -> Page:
-        """One page of the same list: see `Table.page`."""
+        """Returns one page of a scan: see `Table.page`."""
         return await self._run(page(self._delivery, self._name, partition_key, **options))
 
     async def changes(
         self, cursor: str | None = None, *, wait: str | None = "30s"
     ) -> AsyncIterator[Change]:
-        """The items that changed: see `Table.changes`."""
+        """Iterates over the change feed: see `Table.changes`."""
         pages = ChangePages(self._delivery, self._name, cursor, wait)
         while pages.more:
             for change in await self._run(pages.next()):
                 yield change
 
     async def cursor(self) -> str:
-        """Where the table's changes stand now: see `Table.cursor`."""
+        """Returns the current position of the change feed: see `Table.cursor`."""
         pages = ChangePages(self._delivery, self._name)
         await self._run(pages.next())
         return pages.cursor or ""

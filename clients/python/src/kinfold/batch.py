@@ -1,7 +1,7 @@
-"""Batches: many requests for items at once.
+"""Batch requests.
 
-Every request has an answer, in their order. What fails for the moment is sent again, as single
-calls are; each write has an idempotency key of its own, so that none is done twice.
+Results are returned in request order. Transient failures are retried, and each write has its own
+idempotency key so that retries are deduplicated.
 """
 
 from __future__ import annotations
@@ -11,27 +11,26 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from .calls import TableCalls, fresh_key, token
-from .delivery import MAX_TRIES, PASSING, Delivery
-from .errors import Refused, is_absent, json_of, refusal, says_maybe
-from .items import Item, shown
+from .calls import TableCalls, context_token, new_idempotency_key
+from .delivery import MAX_ATTEMPTS, RETRYABLE_STATUSES, Delivery
+from .errors import Refused, error_from_reply, is_absent, json_body, may_have_stored
+from .items import Item, item_fields
 from .keys import Key, parts
 from .messages import Pause, Reply, Request, Steps
-from .times import Ends, ends
+from .times import Ends, format_expiry
 from .values import JSON, encode, is_json, to_json
 
 MAX_REQUESTS = 1_000
-"""The most requests that a node takes at once."""
+"""The server's limit on requests per batch."""
 MAX_BYTES = 8 << 20
-"""How many bytes of requests go into one batch: nodes take 16 MiB, and each busy node that a batch
-meets costs the time to send it."""
-PAUSE = 1.0
-"""Seconds until what failed for the moment is sent again: as long as nodes say."""
+"""Maximum encoded size of a batch. Nodes accept 16 MiB, but every retry resends the whole batch."""
+RETRY_DELAY = 1.0
+"""Seconds before transient failures are retried. Matches the server's `Retry-After`."""
 
 
 @dataclass(frozen=True)
 class Get:
-    """Reads an item. The answer is an `Item`."""
+    """Reads an item. The result is an `Item`."""
 
     table: str
     key: Key
@@ -39,7 +38,7 @@ class Get:
 
 @dataclass(frozen=True)
 class Put:
-    """Writes a value. The answer is the new context."""
+    """Writes a value. The result is the new causal context."""
 
     table: str
     key: Key
@@ -52,7 +51,7 @@ class Put:
 
 @dataclass(frozen=True)
 class Delete:
-    """Deletes an item. The answer is the new context."""
+    """Deletes an item. The result is the new causal context."""
 
     table: str
     key: Key
@@ -62,7 +61,7 @@ class Delete:
 
 @dataclass(frozen=True)
 class Operate:
-    """Applies an operation to an item of a data type. The answer is the `Item` as it is now."""
+    """Applies a data type operation. The result is the updated `Item`."""
 
     table: str
     key: Key
@@ -75,103 +74,131 @@ Ask = Get | Put | Delete | Operate
 Answer = Item | str | Refused
 
 
-def batch(delivery: Delivery, asks: Iterable[Ask]) -> Steps[list[Answer]]:
-    """Sends any number of requests, as many at a time as nodes take."""
-    if not isinstance(asks, Iterable):
-        raise TypeError(f"a batch is a list of requests, like [{asks!r}]")
-    asks = list(asks)
-    texts = [written(ask) for ask in asks]
-    answers: dict[int, Answer] = {}
+def batch(delivery: Delivery, requests: Iterable[Ask]) -> Steps[list[Answer]]:
+    """Sends any number of requests, split into batches within the server's limits."""
+    if not isinstance(requests, Iterable):
+        raise TypeError(f"batch() expects a list of requests, such as [{requests!r}]")
+    requests = list(requests)
+    encoded = [encode_request(request) for request in requests]
+    responses: dict[int, Answer] = {}
     uncertain: set[int] = set()
-    open_ = [place for place, ask in enumerate(asks) if not _is_done(ask)]
-    for tries in range(MAX_TRIES):
+    pending = [index for index, request in enumerate(requests) if not _is_noop(request)]
+    for tries in range(MAX_ATTEMPTS):
         if tries:
-            yield Pause(PAUSE)
-        again = []
-        while open_:
-            if len(texts[open_[0]]) > MAX_BYTES:
-                # One that is as large as a batch is a request of its own.
-                place = open_.pop(0)
-                answers[place] = yield from _alone(delivery, asks[place])
+            yield Pause(RETRY_DELAY)
+        retries = []
+        while pending:
+            if len(encoded[pending[0]]) > MAX_BYTES:
+                # A request that exceeds the batch size limit is sent individually.
+                index = pending.pop(0)
+                responses[index] = yield from _send_individually(delivery, requests[index])
                 continue
-            count = fitting([len(texts[place]) for place in open_[:MAX_REQUESTS]])
-            now, open_ = open_[:count], open_[count:]
-            reply = yield from _send(delivery, [texts[place] for place in now])
-            # Of a batch that failed in part, the answer is a problem that has them, too.
-            told: list[dict[str, Any]] | None = json_of(reply).get("answers")
-            if told is None:
-                large = yield from _too_large(delivery, reply, now, asks, texts)
-                if not large:
-                    raise _refused(reply, now)
-                answers |= large
-                open_ = [place for place in [*now, *open_] if place not in large]
+            count = batch_size([len(encoded[index]) for index in pending[:MAX_REQUESTS]])
+            chunk, pending = pending[:count], pending[count:]
+            reply = yield from _send(delivery, [encoded[index] for index in chunk])
+            # After a partial failure, the error response also contains the per-request results.
+            results: list[dict[str, Any]] | None = json_body(reply).get("answers")
+            if results is None:
+                oversized = yield from _isolate_oversized(delivery, reply, chunk, requests, encoded)
+                if not oversized:
+                    raise _batch_error(reply, chunk)
+                responses |= oversized
+                pending = [index for index in [*chunk, *pending] if index not in oversized]
                 continue
-            for place, said in zip(now, told, strict=True):
-                ask, status = asks[place], said["status"]
-                if isinstance(ask, Get) and said.get("code") == "answer_too_large":
-                    answers[place] = yield from _alone(delivery, ask)
+            for index, result in zip(chunk, results, strict=True):
+                request, status = requests[index], result["status"]
+                if isinstance(request, Get) and result.get("code") == "answer_too_large":
+                    responses[index] = yield from _send_individually(delivery, request)
                     continue
-                if not isinstance(ask, Get) and status >= 400 and says_maybe(status, said):
-                    uncertain.add(place)
-                if status in PASSING:
-                    again.append(place)
-                answers[place] = _answer(ask, said, place in uncertain)
-        open_ = again
-        if not open_:
+                if (
+                    not isinstance(request, Get)
+                    and status >= 400
+                    and may_have_stored(status, result)
+                ):
+                    uncertain.add(index)
+                if status in RETRYABLE_STATUSES:
+                    retries.append(index)
+                responses[index] = _parse_result(request, result, index in uncertain)
+        pending = retries
+        if not pending:
             break
-    return [answers.get(place, "") for place in range(len(asks))]
+    return [responses.get(index, "") for index in range(len(requests))]
 
 
-def _alone(delivery: Delivery, ask: Ask) -> Steps[Answer]:
-    """What a request comes to that is sent by itself."""
-    calls = TableCalls(delivery, ask.table)
+def _send_individually(delivery: Delivery, request: Ask) -> Steps[Answer]:
+    """Sends a request outside the batch, and returns its result or rejection."""
+    calls = TableCalls(delivery, request.table)
     try:
-        if isinstance(ask, Get):
-            return (yield from calls.get(ask.key))
-        if isinstance(ask, Delete):
-            return str((yield from calls.delete(ask.key, ask.context)))
-        name = ask.idempotency_key
-        if isinstance(ask, Operate):
-            steps = calls.operate(ask.key, ask.operation, ask.expires, idempotency_key=name)
+        if isinstance(request, Get):
+            return (yield from calls.get(request.key))
+        if isinstance(request, Delete):
+            return str((yield from calls.delete(request.key, request.context)))
+        idempotency_key = request.idempotency_key
+        if isinstance(request, Operate):
+            steps = calls.operate(
+                request.key, request.operation, request.expires, idempotency_key=idempotency_key
+            )
             return (yield from steps)
         written = yield from calls.put(
-            ask.key,
-            ask.value,
-            ask.context,
-            ask.expires,
-            content_type=ask.content_type,
-            idempotency_key=name,
+            request.key,
+            request.value,
+            request.context,
+            request.expires,
+            content_type=request.content_type,
+            idempotency_key=idempotency_key,
         )
         return str(written)
-    except Refused as refused:
-        return refused
+    except Refused as error:
+        return error
 
 
-def _too_large(
-    delivery: Delivery, reply: Reply, now: Sequence[int], asks: Sequence[Ask], texts: list[bytes]
+def _isolate_oversized(
+    delivery: Delivery,
+    reply: Reply,
+    chunk: Sequence[int],
+    requests: Sequence[Ask],
+    encoded: list[bytes],
 ) -> Steps[dict[int, Answer]]:
-    """The answers of values that their table does not take, if a node refused a batch for one of
-    them. Nothing of the batch was done."""
-    at = json_of(reply).get("request")
-    if not isinstance(at, int) or at >= len(now) or not isinstance(asks[now[at]], Put):
+    """Sends oversized puts individually after one of them caused the whole batch to be rejected.
+    Returns their results, which are empty if the rejection had another cause."""
+    failed_index = json_body(reply).get("request")
+    if (
+        not isinstance(failed_index, int)
+        or failed_index >= len(chunk)
+        or not isinstance(requests[chunk[failed_index]], Put)
+    ):
         return {}
-    wrong = asks[now[at]]
-    if sum((asks[place].table, asks[place].key) == (wrong.table, wrong.key) for place in now) > 1:
-        return {}  # A batch has one request for an item; alone, each would be done.
-    answer = yield from _alone(delivery, wrong)
-    if isinstance(answer, Refused) and answer.code != "too_large":
+    rejected = requests[chunk[failed_index]]
+    if (
+        sum(
+            (requests[index].table, requests[index].key) == (rejected.table, rejected.key)
+            for index in chunk
+        )
+        > 1
+    ):
+        return {}  # Duplicate keys are invalid in a batch, but would succeed individually.
+    response = yield from _send_individually(delivery, rejected)
+    if isinstance(response, Refused) and response.code != "too_large":
         return {}
-    answers = {now[at]: answer}
-    # Others that are no smaller would each have the batch refused again.
-    for place in now:
-        ask, is_as_large = asks[place], len(texts[place]) >= len(texts[now[at]])
-        if place != now[at] and isinstance(ask, Put) and ask.table == wrong.table and is_as_large:
-            answers[place] = yield from _alone(delivery, ask)
-    return answers
+    responses = {chunk[failed_index]: response}
+    # Any put that is at least as large would cause the batch to be rejected again.
+    for index in chunk:
+        request, is_as_large = (
+            requests[index],
+            len(encoded[index]) >= len(encoded[chunk[failed_index]]),
+        )
+        if (
+            index != chunk[failed_index]
+            and isinstance(request, Put)
+            and request.table == rejected.table
+            and is_as_large
+        ):
+            responses[index] = yield from _send_individually(delivery, request)
+    return responses
 
 
-def fitting(lengths: Sequence[int]) -> int:
-    """How many requests go into one batch, of which these are the lengths in bytes."""
+def batch_size(lengths: Sequence[int]) -> int:
+    """Returns how many leading requests fit in one batch, given their sizes in bytes."""
     total = 0
     for count, length in enumerate(lengths[:MAX_REQUESTS]):
         total += length + 1
@@ -180,68 +207,73 @@ def fitting(lengths: Sequence[int]) -> int:
     return min(len(lengths), MAX_REQUESTS)
 
 
-def written(ask: Ask) -> bytes:
-    """A request, as nodes read it."""
-    if not isinstance(ask, (Get, Put, Delete, Operate)):
-        raise TypeError(f"{ask!r} is no request: a batch has Get, Put, Delete and Operate")
-    partition, sort = parts(ask.key)
-    fields: dict[str, Any] = {"table": ask.table, "partition_key_base64": base64_of(partition)}
+def encode_request(request: Ask) -> bytes:
+    """Serializes one request of a batch as JSON."""
+    if not isinstance(request, (Get, Put, Delete, Operate)):
+        raise TypeError(
+            f"invalid request {request!r}: a batch accepts Get, Put, Delete and Operate"
+        )
+    partition, sort = parts(request.key)
+    fields: dict[str, Any] = {"table": request.table, "partition_key_base64": to_base64(partition)}
     if sort is not None:
-        fields["sort_key_base64"] = base64_of(sort)
-    if isinstance(ask, Get):
+        fields["sort_key_base64"] = to_base64(sort)
+    if isinstance(request, Get):
         return to_json({"get": fields})
-    fields["idempotency_key"] = ask.idempotency_key or fresh_key()
-    if not isinstance(ask, Operate) and (seen := token(ask.context)):
-        fields["context"] = seen
-    if isinstance(ask, Delete):
+    fields["idempotency_key"] = request.idempotency_key or new_idempotency_key()
+    if not isinstance(request, Operate) and (context := context_token(request.context)):
+        fields["context"] = context
+    if isinstance(request, Delete):
         return to_json({"delete": fields})
-    if ask.expires is not None:
-        fields["expires"] = ends(ask.expires)
-    if isinstance(ask, Operate):
-        return to_json({"operation": fields | {"body": ask.operation}})
-    return to_json({"put": fields | value_in_json(ask.value, ask.content_type)})
+    if request.expires is not None:
+        fields["expires"] = format_expiry(request.expires)
+    if isinstance(request, Operate):
+        return to_json({"operation": fields | {"body": request.operation}})
+    return to_json({"put": fields | value_fields(request.value, request.content_type)})
 
 
-def value_in_json(value: object, content_type: str | None) -> dict[str, Any]:
-    """A value with its type, as requests have it that are JSON."""
+def value_fields(value: object, content_type: str | None) -> dict[str, Any]:
+    """Returns the JSON request fields for a value and its content type."""
     body, content_type = encode(value, content_type)
     if is_json(content_type) and not isinstance(value, (str, bytes, bytearray, memoryview)):
         return {"value": value, "content_type": content_type}
     if isinstance(value, str) and not is_json(content_type):
         return {"value": value, "content_type": content_type}
-    return {"value_base64": base64_of(body), "content_type": content_type}
+    return {"value_base64": to_base64(body), "content_type": content_type}
 
 
-def base64_of(data: bytes) -> str:
-    """Bytes as text."""
+def to_base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
-def _is_done(ask: Ask) -> bool:
-    """Whether there is nothing to do: to delete nothing, as `TableCalls.delete` has it."""
-    return isinstance(ask, Delete) and token(ask.context) == ""
+def _is_noop(request: Ask) -> bool:
+    """Returns whether the request is a delete with an empty context. See `TableCalls.delete`."""
+    return isinstance(request, Delete) and context_token(request.context) == ""
 
 
-def _send(delivery: Delivery, texts: list[bytes]) -> Steps[Reply]:
-    body = b'{"requests":[' + b",".join(texts) + b"]}"
+def _send(delivery: Delivery, encoded: list[bytes]) -> Steps[Reply]:
+    body = b'{"requests":[' + b",".join(encoded) + b"]}"
     return delivery.send(Request("POST", "/v1/batch", {"content-type": JSON}, body))
 
 
-def _refused(reply: Reply, places: Sequence[int]) -> Refused:
-    """Why a node took none of a batch. It counts the requests from the batch's first, and users
-    from the first of all."""
-    refused, at = refusal(reply), json_of(reply).get("request")
-    detail = refused.detail
-    if isinstance(at, int) and at < len(places):
-        detail = detail.replace(f"request {at}:", f"request {places[at]}:", 1)
-    # What came before this batch may have been done.
-    may_be_stored = refused.may_be_stored or places[0] > 0
-    return Refused(refused.status, refused.code, detail, refused.table, may_be_stored)
+def _batch_error(reply: Reply, indexes: Sequence[int]) -> Refused:
+    """Builds the error for a rejected batch. Translates the server's index within the chunk to the
+    index in the caller's list."""
+    error, failed_index = error_from_reply(reply), json_body(reply).get("request")
+    detail = error.detail
+    if isinstance(failed_index, int) and failed_index < len(indexes):
+        detail = detail.replace(f"request {failed_index}:", f"request {indexes[failed_index]}:", 1)
+    # Earlier chunks may already have been applied.
+    may_be_stored = error.may_be_stored or indexes[0] > 0
+    return Refused(error.status, error.code, detail, error.table, may_be_stored)
 
 
-def _answer(ask: Ask, said: dict[str, Any], uncertain: bool) -> Answer:
-    status, code = said["status"], said.get("code", "")
+def _parse_result(request: Ask, result: dict[str, Any], uncertain: bool) -> Answer:
+    status, code = result["status"], result.get("code", "")
     if status > 300 and not is_absent(status, code):
-        detail = said.get("detail", "")
-        return Refused(status, code, detail, ask.table, uncertain)
-    return Item(**shown(said)) if isinstance(ask, (Get, Operate)) else said.get("context", "")
+        detail = result.get("detail", "")
+        return Refused(status, code, detail, request.table, uncertain)
+    return (
+        Item(**item_fields(result))
+        if isinstance(request, (Get, Operate))
+        else result.get("context", "")
+    )

@@ -1,4 +1,4 @@
-"""The calls on a table: what they ask, and what the answers mean."""
+"""Builds single-item requests and interprets their responses, for both clients."""
 
 from __future__ import annotations
 
@@ -9,45 +9,50 @@ from datetime import datetime, timedelta, timezone
 from typing import Any
 
 from .delivery import Delivery
-from .errors import SORT_KEYS, PreconditionFailed, Refused, json_of, refusal
-from .items import Item, Written, item_of, written_of
+from .errors import SORT_KEY_HINT, PreconditionFailed, Refused, error_from_reply, json_body
+from .items import Item, Written, parse_item, parse_write_result
 from .keys import Key, item_path, parts, with_query
-from .messages import Kind, Pause, Reply, Request, Steps
+from .messages import Pause, Reply, Request, RequestKind, Steps
 from .options import Quorum
-from .times import Ends, ends
+from .times import Ends, format_expiry
 from .values import JSON, encode, to_json
 
-MAX_UPDATES = 10
-"""How often an update reads and writes at most. Each time that it has to, others have written a
-table's `max_siblings` in between."""
-UPDATE_PAUSE = 0.4
-"""Seconds that an update waits at most before it reads again, so that those that met go apart. All
-of them together are longer than the second for which an item may still be seen that has ended."""
+MAX_UPDATE_ATTEMPTS = 10
+"""Maximum read-modify-write attempts in an eventual table. A retry is needed when concurrent
+writers reach the table's `max_siblings`."""
+MAX_UPDATE_BACKOFF = 0.4
+"""Maximum random delay between update attempts, in seconds, to spread out competing writers. The
+delays add up to more than the one second for which an expired item can remain visible."""
 
-MAX_RACES = 100
-"""The same in a strict table, where another writer was faster each time: enough for dozens."""
-MAX_SHOWN = 4096
-"""Bytes that a value may have for a refusal to show the item as it is: then a success shows the
-value that was written, too."""
+MAX_STRICT_UPDATE_ATTEMPTS = 100
+"""Maximum read-modify-write attempts in a strict table. Enough for dozens of competing writers."""
+MAX_ECHO_BYTES = 4096
+"""Largest value for which a conditional write requests the current item on failure. The same header
+makes a successful response echo the written value."""
 
-ALMOST = timedelta(minutes=1)
-"""How far a clock may be off."""
+MAX_CLOCK_SKEW = timedelta(minutes=1)
+"""Assumed bound on the clock skew between client and server."""
 
-KINDS = {"GET": Kind.READ, "POST": Kind.OPERATE, "PUT": Kind.WRITE, "DELETE": Kind.WRITE}
+KIND_BY_METHOD = {
+    "GET": RequestKind.READ,
+    "POST": RequestKind.OPERATE,
+    "PUT": RequestKind.WRITE,
+    "DELETE": RequestKind.WRITE,
+}
 
 Change = Callable[[Any], Any]
 Fold = Callable[[list[Any]], Any]
 
 
 class TableCalls:
-    """The calls on one table."""
+    """Generates the I/O steps of single-item calls on one table."""
 
     def __init__(self, delivery: Delivery, table: str) -> None:
         self._delivery = delivery
         self._table = table
 
     def get(self, key: Key, r: Quorum | None = None, quorum: str | None = None) -> Steps[Item]:
-        return item_of((yield from self._send("GET", key, {"r": r, "quorum": quorum})))
+        return parse_item((yield from self._send("GET", key, {"r": r, "quorum": quorum})))
 
     def put(
         self,
@@ -63,11 +68,15 @@ class TableCalls:
         if_absent: bool = False,
     ) -> Steps[Written]:
         body, content_type = encode(value, content_type)
-        headers = {"content-type": content_type} | write_headers(idempotency_key, token(context))
-        headers |= conditions(if_match, if_absent, len(body))
-        query = {"expires": ends(expires), "w": w, "quorum": quorum}
-        is_new = idempotency_key is None
-        return written_of((yield from self._send("PUT", key, query, headers, body, "", is_new)))
+        headers = {"content-type": content_type} | write_headers(
+            idempotency_key, context_token(context)
+        )
+        headers |= precondition_headers(if_match, if_absent, len(body))
+        query = {"expires": format_expiry(expires), "w": w, "quorum": quorum}
+        has_generated_key = idempotency_key is None
+        return parse_write_result(
+            (yield from self._send("PUT", key, query, headers, body, "", has_generated_key))
+        )
 
     def delete(
         self,
@@ -78,14 +87,20 @@ class TableCalls:
         idempotency_key: str | None = None,
         if_match: str | Item | None = None,
     ) -> Steps[Written]:
-        seen = token(context)
-        if seen == "":
-            # Sent without a context, it would delete what its caller has not seen.
+        token = context_token(context)
+        if token == "":
+            # An empty context covers no writes. Omitting it would delete unread values.
             return Written()
-        headers = write_headers(idempotency_key, seen) | conditions(if_match)
+        headers = write_headers(idempotency_key, token) | precondition_headers(if_match)
         query = {"w": w, "quorum": quorum}
-        is_new = idempotency_key is None
-        return written_of((yield from self._send("DELETE", key, query, headers, is_new=is_new)))
+        has_generated_key = idempotency_key is None
+        return parse_write_result(
+            (
+                yield from self._send(
+                    "DELETE", key, query, headers, has_generated_key=has_generated_key
+                )
+            )
+        )
 
     def operate(
         self,
@@ -97,9 +112,11 @@ class TableCalls:
         idempotency_key: str | None = None,
     ) -> Steps[Item]:
         headers = {"content-type": JSON} | write_headers(idempotency_key)
-        query = {"expires": ends(expires), "w": w, "quorum": quorum}
-        body, end, is_new = to_json(operation), "/operations", idempotency_key is None
-        return item_of((yield from self._send("POST", key, query, headers, body, end, is_new)))
+        query = {"expires": format_expiry(expires), "w": w, "quorum": quorum}
+        body, suffix, has_generated_key = to_json(operation), "/operations", idempotency_key is None
+        return parse_item(
+            (yield from self._send("POST", key, query, headers, body, suffix, has_generated_key))
+        )
 
     def update(
         self,
@@ -113,8 +130,7 @@ class TableCalls:
         for name, function in (("change", change), ("fold", fold or max)):
             if not callable(function):
                 raise TypeError(
-                    f"{name} is {function!r}: it is a function of what is there; put() writes a "
-                    "value"
+                    f"{name} must be a function, got {function!r}; use put() to write a value"
                 )
         tries = 0
         while True:
@@ -125,24 +141,26 @@ class TableCalls:
                 value = change(item.value)
             if value is None:
                 raise TypeError(
-                    "the change returned None, so nothing was written: have it return the new "
-                    "value, or use delete()"
+                    "change returned None, so nothing was written; return the new value or use "
+                    "delete()"
                 )
             try:
-                end = end_of(item) if expires is None else expires
+                expiry = preserved_expiry(item) if expires is None else expires
                 yield from self.put(
-                    key, value, item.context, expires=end, w=w, content_type=content_type
+                    key, value, item.context, expires=expiry, w=w, content_type=content_type
                 )
                 return value
-            except Refused as refused:
+            except Refused as error:
                 tries += 1
-                may_pass = refused.code == "too_many_siblings" or (
-                    refused.code == "bad_request" and expires is None and is_ending(item)
+                is_retryable = error.code == "too_many_siblings" or (
+                    error.code == "bad_request" and expires is None and may_have_expired(item)
                 )
-                most = MAX_UPDATES if may_pass else 0
-                if tries >= (MAX_RACES if isinstance(refused, PreconditionFailed) else most):
+                limit = MAX_UPDATE_ATTEMPTS if is_retryable else 0
+                if tries >= (
+                    MAX_STRICT_UPDATE_ATTEMPTS if isinstance(error, PreconditionFailed) else limit
+                ):
                     raise
-            yield Pause(random.random() * UPDATE_PAUSE)
+            yield Pause(random.random() * MAX_UPDATE_BACKOFF)
 
     def _send(
         self,
@@ -151,77 +169,87 @@ class TableCalls:
         query: Mapping[str, object],
         headers: dict[str, str] | None = None,
         body: bytes = b"",
-        end: str = "",
-        is_new: bool = False,
+        suffix: str = "",
+        has_generated_key: bool = False,
     ) -> Steps[Reply]:
-        path = with_query(item_path(self._table, key) + end, **query)
-        for name, said in (headers or {}).items():
-            if not isinstance(said, str):
-                raise TypeError(f"{name} is {said!r}: it is text")
-            if not (said.isascii() and said.isprintable()):
-                raise ValueError(f"{name} is {said!r}, and a header holds printable ASCII only")
-        kind = KINDS[method]
+        path = with_query(item_path(self._table, key) + suffix, **query)
+        for name, value in (headers or {}).items():
+            if not isinstance(value, str):
+                raise TypeError(f"{name} must be a string, got {value!r}")
+            if not (value.isascii() and value.isprintable()):
+                raise ValueError(f"{name} must contain only printable ASCII, got {value!r}")
+        kind = KIND_BY_METHOD[method]
         request = Request(
-            method, path, headers or {}, body, self._table, parts(key)[0], kind, is_new=is_new
+            method,
+            path,
+            headers or {},
+            body,
+            self._table,
+            parts(key)[0],
+            kind,
+            has_generated_key=has_generated_key,
         )
         reply = yield from self._delivery.send(request)
-        # Nodes send a context with whatever they say of an item that is there.
+        # Every response for an existing item includes a causal context.
         if reply.status <= 300 and "kinfold-context" not in reply.headers:
-            if "cursor" not in json_of(reply):
-                raise refusal(reply)
-            # That is a page of a list.
-            detail = f"{SORT_KEYS}; list() has all items of a partition key"
+            if "cursor" not in json_body(reply):
+                raise error_from_reply(reply)
+            # Without a sort key, the server treated the request as a range query.
+            detail = f"{SORT_KEY_HINT}; use list() to read all items of a partition key"
             raise Refused(400, "bad_request", detail, self._table)
         return reply
 
 
-def end_of(item: Item) -> Ends | None:
-    """What to write so that an item goes on to end when it does. One that is not there has no end,
-    and its table says when it gets one."""
+def preserved_expiry(item: Item) -> Ends | None:
+    """Returns the `expires` value that preserves an item's expiry time, or None for a new item so
+    that the table's default TTL applies."""
     return (item.expires or "never") if item.exists else None
 
 
-def is_ending(item: Item) -> bool:
-    """Whether its time may be over by now, by a clock that may be wrong. A write with that end is
-    refused, and the next read finds nothing."""
-    return item.expires is not None and item.expires - datetime.now(timezone.utc) < ALMOST
+def may_have_expired(item: Item) -> bool:
+    """Returns whether the item may have expired, allowing for clock skew. If so, a write with its
+    expiry time is rejected and the next read finds no item."""
+    return item.expires is not None and item.expires - datetime.now(timezone.utc) < MAX_CLOCK_SKEW
 
 
-def write_headers(idempotency_key: str | None, seen: str | None = None) -> dict[str, str]:
-    """What every write has: a name, so that it is one write however often it is sent."""
-    headers = {"idempotency-key": idempotency_key or fresh_key()}
-    if seen:
-        headers["kinfold-context"] = seen
+def write_headers(idempotency_key: str | None, token: str | None = None) -> dict[str, str]:
+    """Returns the idempotency key header and, if given, the causal context header."""
+    headers = {"idempotency-key": idempotency_key or new_idempotency_key()}
+    if token:
+        headers["kinfold-context"] = token
     return headers
 
 
-def conditions(if_match: object, if_absent: bool = False, size: int = 0) -> dict[str, str]:
-    """What must be so for a write to be done, which has so many bytes."""
+def precondition_headers(
+    if_match: object, if_absent: bool = False, size: int = 0
+) -> dict[str, str]:
+    """Returns the precondition headers for a write of `size` bytes."""
     if if_match is None and not if_absent:
         return {}
     if if_match is not None and if_absent:
-        raise ValueError("if_match wants an item and if_absent wants none: give one of them")
-    shown = {"prefer": "return=representation"} if size <= MAX_SHOWN else {}
+        raise ValueError("if_match and if_absent are mutually exclusive")
+    prefer = {"prefer": "return=representation"} if size <= MAX_ECHO_BYTES else {}
     if if_absent:
-        return {"if-none-match": "*"} | shown
-    tag = if_match.etag if isinstance(if_match, (Item, Written)) else if_match
-    if not isinstance(tag, str) or not tag:
+        return {"if-none-match": "*"} | prefer
+    etag = if_match.etag if isinstance(if_match, (Item, Written)) else if_match
+    if not isinstance(etag, str) or not etag:
         raise ValueError(
-            f"if_match is {if_match!r}: pass the `.etag` of an item that is there; if_absent=True "
-            "writes one that is not"
+            f"invalid if_match {if_match!r}: pass the `.etag` of an existing item, or use "
+            "if_absent=True to create one"
         )
-    return {"if-match": tag} | shown
+    return {"if-match": etag} | prefer
 
 
-def token(context: object) -> str | None:
-    """What a write has seen: a context, or the item that was read."""
+def context_token(context: object) -> str | None:
+    """Extracts the causal context from a string or an `Item`. Returns None if none was given."""
     if isinstance(context, Item):
         return context.context
     if context is None or isinstance(context, str):
         return context
-    raise TypeError(f"context is {context!r}: pass what put() returned, or an item's `.context`")
+    raise TypeError(
+        f"invalid context {context!r}: pass what put() returned or an item's `.context`"
+    )
 
 
-def fresh_key() -> str:
-    """A name that no other write has."""
+def new_idempotency_key() -> str:
     return str(uuid.uuid4())

@@ -1,4 +1,4 @@
-"""The client that waits."""
+"""The synchronous client."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ from typing import Any
 
 from .batch import Answer, Ask, batch
 from .datatypes import Cart, Counter, Map, Set
-from .definitions import drop, make, read
+from .definitions import drop_table, make_table, read_tables
 from .delivery import Delivery
 from .endpoints import endpoints as read_endpoints
 from .errors import Closed
-from .messages import Outcome, Pause, Scout, Send, Steps, T
-from .sockets import Connections, Flights
+from .messages import Outcome, Pause, Send, Spawn, Steps, T
+from .sockets import ConnectionPool, RequestGroup
 from .table import Table
 from .targets import targets
 from .transactions import MAX_RUNS, Transaction, Work, commit
 
 
 class Client:
-    """A client of one or several nodes, or of a load balancer before them.
+    """A synchronous kinfold client.
 
-    `endpoints` are URLs, as a list or with commas between them. Requests go to a node that has the
-    item, and to others when it is down or busy. `key` is shown where the cluster asks for one.
-    `ca` is a PEM file with the authority of the nodes' certificates. Where these are left out,
-    KINFOLD_ENDPOINT, KINFOLD_KEY and KINFOLD_CA say them. `timeout` is how many seconds one node
-    may take to answer; a call ends after three times as long.
+    `endpoints` is a list or comma-separated string of node or load balancer URLs. Requests go to a
+    replica of the item and fail over if that node is down or overloaded. `key` is the access key,
+    if authentication is on. `ca` is the path of the certificate authority's PEM file. These three
+    default to KINFOLD_ENDPOINT, KINFOLD_KEY and KINFOLD_CA. `timeout` limits each attempt, in
+    seconds; a call fails after three times that duration.
 
-    Threads may share it, and so may processes that are forked: each has connections of its own.
-    Close it, or use it in a `with`, when it is not needed any more.
+    The client is thread-safe and fork-safe. Call `close()` or use a `with` block to release its
+    connections.
     """
 
     def __init__(
@@ -44,67 +44,67 @@ class Client:
         ca: str | None = None,
         timeout: float = 10.0,
     ) -> None:
-        found = read_endpoints(endpoints)
-        self._connections = Connections(targets(found, key, ca))
-        self._delivery = Delivery(found, timeout)
+        urls = read_endpoints(endpoints)
+        self._connections = ConnectionPool(targets(urls, key, ca))
+        self._delivery = Delivery(urls, timeout)
         self._is_closed = False
-        # Nobody closes the one that a module keeps for as long as the program runs.
+        # Applications rarely close a module-level client explicitly.
         weakref.finalize(self, self._connections.close)
 
     def table(self, name: str) -> Table:
-        """A table of values. Nobody is asked whether it exists: calls on one that does not are
-        refused with `no_such_table`."""
+        """Returns a table handle without contacting the cluster. If the table does not exist, calls
+        on the handle fail with `no_such_table`."""
         return Table(self._run, self._delivery, name)
 
     def cart(self, name: str) -> Cart:
-        """A table whose reconciler is `or-cart`."""
+        """Returns a handle to an `or-cart` table."""
         return Cart(self.table(name))
 
     def counter(self, name: str) -> Counter:
-        """A table whose reconciler is `pn-counter`, or `counter` if it is a strict one."""
+        """Returns a handle to a `pn-counter` table or a strict `counter` table."""
         return Counter(self.table(name))
 
     def set(self, name: str) -> Set:
-        """A table whose reconciler is `or-set`."""
+        """Returns a handle to an `or-set` table."""
         return Set(self.table(name))
 
     def map(self, name: str) -> Map:
-        """A table whose reconciler is `lww-map`."""
+        """Returns a handle to an `lww-map` table."""
         return Map(self.table(name))
 
     def tables(self) -> dict[str, dict[str, Any]]:
-        """The settings of all tables, by name."""
-        return self._run(read(self._delivery))
+        """Returns the settings of all tables, by name."""
+        return self._run(read_tables(self._delivery))
 
     def make_table(self, name: str, **settings: Any) -> None:
-        """Makes a table with these settings, such as `reconciler="lww"`, `sort_keys=True` and
-        `expire_after="30m"`; docs/config.md has all of them. One that is there gets them, and its
-        items stay."""
-        self._run(make(self._delivery, name, settings))
+        """Creates a table, or updates an existing table's settings and keeps its items.
+
+        Example settings: `reconciler="lww"`, `sort_keys=True`, `expire_after="30m"`. See
+        docs/config.md for the full list.
+        """
+        self._run(make_table(self._delivery, name, settings))
 
     def drop_table(self, name: str) -> None:
-        """Deletes a table with all its items. One that is not there is no error."""
-        self._run(drop(self._delivery, name))
+        """Drops a table and all its items. Succeeds if the table does not exist."""
+        self._run(drop_table(self._delivery, name))
 
     def batch(self, asks: Iterable[Ask]) -> list[Answer]:
-        """Sends any number of requests at once, each for another item, and returns an answer for
-        each, in their order.
+        """Sends any number of requests for distinct items and returns their results in order.
 
-        They are not done all or none: a request that failed has a `Refused` for an answer. If a
-        whole batch is refused, that is raised, and what came before it may be done.
+        A batch is not atomic: the result of a failed request is a `Refused`. If the server rejects
+        the batch itself, `Refused` is raised, and earlier chunks may have been applied.
         """
         return self._run(batch(self._delivery, asks))
 
     def transact(self, work: Work[T]) -> T:
-        """Has `work` read and write several items of strict tables, and does all of it at one
-        moment, or nothing. Returns what `work` returns.
+        """Runs `work` as an atomic transaction on strict tables and returns its result.
 
-        `work(t)` reads with `t.get`, and writes with `t.put`, `t.delete` and `t.operate`. If others
-        change what it has read before the end, it runs again, up to five times: it should do
-        nothing else. What it read is the same at the moment at which its writes are done.
+        `work(t)` reads with `t.get` and writes with `t.put`, `t.delete` and `t.operate`. The
+        transaction commits only if the items it read are unchanged. Otherwise `work` runs again, up
+        to five times in total, so it should have no side effects.
 
-        Raises `PreconditionFailed` if others were always faster, or there is an item that
-        `if_absent` does not want, and `OperationRefused` if an item's state forbids an operation.
+        Raises `PreconditionFailed` if every attempt conflicts or an `if_absent` item exists, and
+        `OperationRefused` if an item's state does not allow an operation.
         """
         for runs in range(1, MAX_RUNS + 1):
             transaction = Transaction(self._run, self._delivery)
@@ -130,32 +130,32 @@ class Client:
         self.close()
 
     def _run(self, steps: Steps[T]) -> T:
-        """Carries out the steps of a call."""
+        """Executes a call's I/O steps and returns its result."""
         if self._is_closed:
             raise Closed
         outcome: Outcome = None
-        flights = Flights(self._connections)
+        requests = RequestGroup(self._connections)
         try:
             while True:
                 step = steps.send(outcome)
                 outcome = None
                 if isinstance(step, Send):
-                    outcome = flights.take(step)
+                    outcome = requests.execute(step)
                 elif isinstance(step, Pause):
                     time.sleep(step.seconds)
-                elif isinstance(step, Scout):
-                    self._send_out(step.steps)
+                elif isinstance(step, Spawn):
+                    self._spawn(step.steps)
         except StopIteration as end:
             result: T = end.value
             return result
         finally:
-            flights.end()
+            requests.cancel_all()
 
-    def _send_out(self, scout: Steps[None]) -> None:
-        # No thread begins while the program ends.
+    def _spawn(self, steps: Steps[None]) -> None:
+        # Threads cannot start during interpreter shutdown.
         with suppress(RuntimeError):
-            threading.Thread(target=self._scout, args=(scout,), daemon=True).start()
+            threading.Thread(target=self._run_background, args=(steps,), daemon=True).start()
 
-    def _scout(self, steps: Steps[None]) -> None:
+    def _run_background(self, steps: Steps[None]) -> None:
         with suppress(Closed):
             self._run(steps)

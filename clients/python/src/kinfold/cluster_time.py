@@ -1,7 +1,8 @@
-"""The cluster's time, which nodes give as the `Date` of their answers.
+"""Estimates the cluster's clock from the `Date` headers of responses.
 
-Strict tables forget what became of a write by the time when it was first sent, so all go
-by one clock. What is not certain is not said: a node then takes the time when the write arrives.
+Strict tables expire deduplication records by the time a write was first sent, so that timestamp
+must use the cluster's clock. Without a reliable estimate the client omits the timestamp, and the
+node uses the arrival time.
 """
 
 from __future__ import annotations
@@ -12,52 +13,58 @@ from contextlib import suppress
 from email.utils import formatdate, parsedate_to_datetime
 from functools import lru_cache
 
-JUMP = 1.0
-"""Seconds that this machine's clocks may go apart until one of them was set, or stood still."""
+MAX_CLOCK_JUMP = 1.0
+"""A sample is discarded once the wall and monotonic clocks diverge by this many seconds, which
+indicates a clock step or a suspend."""
 
 
 class ClusterTime:
-    """Reads the time off this machine's clocks, and off what nodes said of theirs."""
+    """Tracks the offset between the local clock and the cluster's clock."""
 
     def __init__(
-        self, steady: Callable[[], float] = time.monotonic, wall: Callable[[], float] = time.time
+        self, monotonic: Callable[[], float] = time.monotonic, wall: Callable[[], float] = time.time
     ) -> None:
-        self._steady = steady
+        self._monotonic = monotonic
         self._wall = wall
         self._dates: dict[str, str] = {}
-        """The last one of each endpoint, which is the same for a second."""
-        self._ahead: dict[str, tuple[float, float]] = {}
-        """By how many seconds each endpoint's clock is ahead of this machine's, or a little less,
-        since an answer takes its time; and the difference of this machine's clocks then."""
-        self._known: tuple[float, float] | None = None
-        """The same of the cluster."""
+        """The latest `Date` header from each endpoint, to avoid parsing duplicates."""
+        self._offsets: dict[str, tuple[float, float]] = {}
+        """Per endpoint: its clock offset in seconds (underestimated by the response latency), and
+        the local wall time minus monotonic time when the offset was sampled."""
+        self._estimate: tuple[float, float] | None = None
+        """The cluster-wide estimate, in the same format as the values of `_offsets`."""
 
-    def hear(self, endpoint: str, date: str) -> None:
-        """Takes the `Date` of an answer that has just come."""
+    def observe(self, endpoint: str, date: str) -> None:
+        """Records the `Date` header of a response that just arrived."""
         if date == self._dates.get(endpoint):
             return
         self._dates[endpoint] = date
         now = self._wall()
-        apart = now - self._steady()
-        # What is before the node may write anything.
+        clock_delta = now - self._monotonic()
+        # A proxy may send an invalid date.
         with suppress(ValueError, OverflowError):
-            self._ahead[endpoint] = parsedate_to_datetime(date).timestamp() - now, apart
-        nodes = list(self._ahead.values())
-        ahead = sorted(ahead for ahead, then in nodes if abs(then - apart) < JUMP)
-        if ahead:
-            # One node's clock may be wrong. Of two the later time would be the worse mistake.
-            self._known = ahead[(len(ahead) - 1) // 2], apart
+            self._offsets[endpoint] = parsedate_to_datetime(date).timestamp() - now, clock_delta
+        samples = list(self._offsets.values())
+        offsets = sorted(
+            offset
+            for offset, sampled_delta in samples
+            if abs(sampled_delta - clock_delta) < MAX_CLOCK_JUMP
+        )
+        if offsets:
+            # The median tolerates one wrong clock. Use the lower median, because a timestamp that
+            # is too late is the more harmful error.
+            self._estimate = offsets[(len(offsets) - 1) // 2], clock_delta
 
-    def text(self, ago: float) -> str | None:
-        """What time it was so many seconds ago; None if nobody can tell."""
-        if self._known is None:
+    def http_date(self, seconds_ago: float) -> str | None:
+        """Returns the cluster time `seconds_ago` as an HTTP date, or None if it is unknown."""
+        if self._estimate is None:
             return None
-        now, (ahead, apart) = self._wall(), self._known
-        if abs(now - self._steady() - apart) >= JUMP:
+        now, (offset, clock_delta) = self._wall(), self._estimate
+        if abs(now - self._monotonic() - clock_delta) >= MAX_CLOCK_JUMP:
             return None
-        return _text(int(now + ahead - ago))
+        return _format_date(int(now + offset - seconds_ago))
 
 
 @lru_cache(maxsize=16)
-def _text(seconds: int) -> str:
+def _format_date(seconds: int) -> str:
     return formatdate(seconds, usegmt=True)

@@ -1,7 +1,7 @@
-"""Tables of the built-in data types, for the client that waits.
+"""Synchronous handles to tables of the built-in data types.
 
-Changes that are made at the same moment all count. Options of every change: `expires`, `w`,
-`quorum`, `idempotency_key`.
+Concurrent operations are merged. Every operation accepts the options `expires`, `w`, `quorum` and
+`idempotency_key`.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ View = TypeVar("View")
 
 
 class DataType(Generic[View]):
-    """What all of them have."""
+    """Base class of the data type handles."""
 
     _empty: ClassVar[Callable[[], Any]]
 
     def __init__(self, table: Table) -> None:
         self.table = table
-        """The same table, for what has no call here, such as contexts and lists."""
+        """The underlying table, for lower-level access such as causal contexts and scans."""
 
     def get(self, key: Key, **options: Unpack[ReadOptions]) -> View:
-        """What is there; something empty, or 0, if there is nothing."""
+        """Returns the value, or an empty collection or 0 if the item does not exist."""
         return self._view(self.table.get(key, **options).value)
 
     def delete(self, key: Key, **options: Unpack[DeleteOptions]) -> None:
@@ -45,71 +45,71 @@ class DataType(Generic[View]):
 
 
 class Cart(DataType[dict[str, int]]):
-    """Carts: things, and how many there are of each. The reconciler is `or-cart`."""
+    """Shopping carts that map products to quantities. Requires the `or-cart` reconciler."""
 
     _empty = dict
 
     def add(
         self, key: Key, thing: str, quantity: int = 1, **options: Unpack[OperateOptions]
     ) -> dict[str, int]:
-        """Adds so many of a thing, and returns the cart."""
+        """Increases a product's quantity and returns the cart."""
         return self._operate(key, {"add": thing, "quantity": quantity}, **options)
 
     def set(
         self, key: Key, thing: str, quantity: int, **options: Unpack[OperateOptions]
     ) -> dict[str, int]:
-        """Makes it so many, and returns the cart."""
+        """Sets a product's quantity and returns the cart."""
         return self._operate(key, {"set": thing, "quantity": quantity}, **options)
 
     def remove(self, key: Key, thing: str, **options: Unpack[OperateOptions]) -> dict[str, int]:
-        """Removes a thing, and returns the cart."""
+        """Removes a product and returns the cart."""
         return self._operate(key, {"remove": thing}, **options)
 
 
 class Counter(DataType[int]):
-    """Numbers that go up and down. The reconciler is `pn-counter`; in strict tables `counter`."""
+    """Integer counters. Requires the `pn-counter` reconciler, or `counter` in a strict table."""
 
     _empty = int
 
     def add(self, key: Key, number: int = 1, **options: Unpack[OperateOptions]) -> int:
-        """Adds a number, which may be negative, and returns the sum."""
+        """Adds `number`, which may be negative, and returns the new value."""
         return self._operate(key, {"add": number}, **options)
 
     def set(
         self, key: Key, number: int, *, min: int | None = None, **options: Unpack[OperateOptions]
     ) -> int:
-        """Makes it this number, in strict tables only. With `min` it never goes below that from now
-        on: what would take it there raises `OperationRefused`."""
+        """Sets the counter (strict tables only). `min` sets a lower bound: later operations that
+        would go below it raise `OperationRefused`."""
         bound = {} if min is None else {"min": min}
         return self._operate(key, {"set": number, **bound}, **options)
 
 
 class Set(DataType[list[Any]]):
-    """Sets of any JSON values, which come sorted. The reconciler is `or-set`."""
+    """Sets of JSON values, returned in sorted order. Requires the `or-set` reconciler."""
 
     _empty = list
 
     def add(self, key: Key, *values: Any, **options: Unpack[OperateOptions]) -> list[Any]:
-        """Adds values, and returns what is in the set."""
+        """Adds values and returns the updated set."""
         return self._operate(key, {"add_all": values}, **options)
 
     def remove(self, key: Key, *values: Any, **options: Unpack[OperateOptions]) -> list[Any]:
-        """Removes values, and returns what is in the set."""
+        """Removes values and returns the updated set."""
         return self._operate(key, {"remove_all": values}, **options)
 
 
 class Map(DataType[dict[str, Any]]):
-    """Fields with any JSON values. The reconciler is `lww-map`: of two writes to one field at the
-    same moment the later one counts, and other fields are left alone."""
+    """Maps from field names to JSON values. Requires the `lww-map` reconciler, which resolves
+    concurrent writes per field by last-write-wins."""
 
     _empty = dict
 
     def set(
         self, key: Key, fields: Mapping[str, Any], **options: Unpack[OperateOptions]
     ) -> dict[str, Any]:
-        """Sets these fields, and returns all."""
+        """Sets the given fields and returns the updated map."""
         return self._operate(key, {"set": dict(fields)}, **options)
 
     def unset(self, key: Key, *names: str, **options: Unpack[OperateOptions]) -> dict[str, Any]:
-        """Removes these fields, and returns all."""
+        """Removes the given fields and returns the updated map."""
         return self._operate(key, {"unset": names}, **options)

@@ -1,4 +1,4 @@
-"""Tables as such: made, changed and dropped."""
+"""Table management: list, create, update and drop."""
 
 from __future__ import annotations
 
@@ -6,33 +6,33 @@ from collections.abc import Mapping
 from typing import Any
 
 from .delivery import Delivery
-from .errors import json_of, refusal
+from .errors import error_from_reply, json_body
 from .keys import table_path, with_query
-from .messages import Kind, Request, Steps
+from .messages import Request, RequestKind, Steps
 from .values import JSON, to_json
 
 
-def read(delivery: Delivery) -> Steps[dict[str, dict[str, Any]]]:
+def read_tables(delivery: Delivery) -> Steps[dict[str, dict[str, Any]]]:
     reply = yield from delivery.send(Request("GET", "/v1/tables"))
-    said = json_of(reply)
-    if reply.status != 200 or "tables" not in said:
-        raise refusal(reply)
-    # The name stands in the path when a table is made.
-    return {table.pop("name"): table for table in said["tables"]}
+    body = json_body(reply)
+    if reply.status != 200 or "tables" not in body:
+        raise error_from_reply(reply)
+    # Remove the name so that the settings can be reused to create a table.
+    return {table.pop("name"): table for table in body["tables"]}
 
 
-def make(delivery: Delivery, table: str, settings: Mapping[str, Any]) -> Steps[None]:
+def make_table(delivery: Delivery, table: str, settings: Mapping[str, Any]) -> Steps[None]:
     headers = {"content-type": JSON}
     body = to_json(settings)
-    request = Request("PUT", table_path(table), headers, body, table, kind=Kind.TABLE)
+    request = Request("PUT", table_path(table), headers, body, table, kind=RequestKind.TABLE)
     reply = yield from delivery.send(request)
     if reply.status not in (200, 201):
-        raise refusal(reply)
+        raise error_from_reply(reply)
 
 
-def drop(delivery: Delivery, table: str) -> Steps[None]:
+def drop_table(delivery: Delivery, table: str) -> Steps[None]:
     path = with_query(table_path(table), confirm=table)
-    reply = yield from delivery.send(Request("DELETE", path, table=table, kind=Kind.TABLE))
-    # To drop what is not there is no error: it may have been dropped by this very call.
-    if reply.status >= 300 and json_of(reply).get("code") != "no_such_table":
-        raise refusal(reply)
+    reply = yield from delivery.send(Request("DELETE", path, table=table, kind=RequestKind.TABLE))
+    # A missing table is not an error: an earlier attempt of this call may have dropped it.
+    if reply.status >= 300 and json_body(reply).get("code") != "no_such_table":
+        raise error_from_reply(reply)

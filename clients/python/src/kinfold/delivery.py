@@ -1,7 +1,6 @@
-"""Sending a request until its answer is final, each time to the next endpoint.
+"""Retries, failover and request hedging.
 
-That is safe with any request: see `Request`. docs/clients.md has the rules, which are the same in
-every client.
+Every `Request` is safe to retry. All clients follow the policy described in docs/clients.md.
 """
 
 from __future__ import annotations
@@ -12,39 +11,39 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from .errors import Unavailable, UnknownUnavailable, json_of, says_maybe
-from .messages import Attempts, Kind, Lost, Reply, Request, Scout, Send, Steps
+from .errors import Unavailable, UnknownUnavailable, json_body, may_have_stored
+from .messages import Attempts, Reply, Request, RequestKind, Send, Spawn, Steps, TransportFailure
 from .nodes import Endpoint, Nodes
-from .patience import SHARE
+from .patience import HEDGE_RATIO
 
-MAX_TRIES = 5
-"""How often a request is sent at most: more often than there are nodes that may fail at once, and
-few enough that a busy cluster is not asked for more. One that no node took does not count, but a
-round in which none did counts as one."""
+MAX_ATTEMPTS = 5
+"""Maximum attempts per request: more than the expected number of simultaneous node failures, but
+few enough not to amplify overload. Failed connection attempts do not count, except that a round in
+which no endpoint was reachable counts as one."""
 MAX_TIMEOUTS = 3
-"""A call ends after so many times the client's timeout."""
-BUSY_TWICE = 2
-"""So many nodes are asked at once when they say that they are busy. Then it is the cluster, and
-each further try comes after a pause."""
-FIRST_PAUSE = 0.1
-"""Seconds of the first pause, if the answer does not say more; each further one is twice as long. A
-node that is only restarted takes a few."""
-MAX_PAUSE = 5.0
-"""How many seconds to wait at most, whatever the answer says: a proxy may say an hour."""
-LOOK_EVERY = 1.0
-"""While a node keeps an answer back, as it was asked to, it is looked so often whether it lives."""
-LOOK_PATIENCE = 0.5
-"""Seconds that it may take to say so."""
-WRITE_LOOK_PATIENCE = 0.02
-"""The same of a node that is to write one value: a process pauses for less, and callers wait."""
-LOOK = Request("GET", "/healthz")
+"""A call's deadline, as a multiple of the client's timeout."""
+OVERLOAD_THRESHOLD = 2
+"""After this many overload responses, the whole cluster is assumed to be overloaded and every
+further attempt backs off."""
+INITIAL_BACKOFF = 0.1
+"""Initial backoff in seconds. It doubles each time, so that a few retries span a node restart."""
+MAX_RETRY_AFTER = 5.0
+"""Upper bound on `Retry-After`, in seconds. A proxy may request as much as an hour."""
+PROBE_INTERVAL = 1.0
+"""Seconds between liveness probes while a long poll or slow write is pending."""
+PROBE_TIMEOUT = 0.5
+"""Timeout of a liveness probe, in seconds."""
+WRITE_PROBE_TIMEOUT = 0.02
+"""Probe timeout for single-item writes, which are latency-sensitive. Exceeds a normal process
+pause."""
+PROBE = Request("GET", "/healthz")
 
-PASSING = (429, 502, 503, 504)
-"""Answers that may be others in a moment, or at another node. A 504 to a write says that it may be
-stored; its idempotency key keeps it one write."""
-REFUSALS = (404, 409, 412)
-"""Answers that depend on the state that a write meets. One to an earlier attempt says nothing of a
-later one, which may meet another state."""
+RETRYABLE_STATUSES = (429, 502, 503, 504)
+"""Transient errors. A write that returned 504 may have been stored, but its idempotency key makes
+the retry safe."""
+STATE_DEPENDENT_STATUSES = (404, 409, 412)
+"""Rejections that depend on the item's state. They are not final if a later attempt was sent,
+because that attempt may see a different state."""
 
 
 class Delivery:
@@ -56,63 +55,63 @@ class Delivery:
         random: Callable[[], float] = random.random,
     ) -> None:
         if not isinstance(timeout, (int, float)) or not timeout > 0:
-            raise ValueError(f"timeout is {timeout!r}: it is a number of seconds over 0")
+            raise ValueError(f"timeout must be a positive number of seconds, got {timeout!r}")
         self._endpoints = endpoints
         self._timeout = timeout
         self._make_nodes = make_nodes
         self._random = random
-        self._process = os.getpid()
+        self._pid = os.getpid()
         self._nodes = make_nodes(endpoints)
 
     @property
     def nodes(self) -> Nodes:
-        """What this process knows of the endpoints."""
-        if self._process != os.getpid():
-            # Another thread may have held its lock when this process was forked.
+        """The endpoint state of the current process. It is reset after a fork."""
+        if self._pid != os.getpid():
+            # Another thread may have held the `Nodes` lock at the time of the fork.
             self._nodes = self._make_nodes(self._endpoints)
-            self._process = os.getpid()
+            self._pid = os.getpid()
         return self._nodes
 
     def send(self, request: Request) -> Steps[Reply]:
-        """Comes to the last answer, whatever its status. Raises `Unavailable` if there is none."""
+        """Returns the final response, of any status. Raises `Unavailable` if no node responds."""
         return _Call(self.nodes, request, self._timeout, self._random).steps()
 
 
 @dataclass(slots=True)
 class _Attempt:
     endpoint: Endpoint
-    began: float
-    is_look: bool = False
-    """Whether it only asks if the node lives."""
+    started_at: float
+    is_probe: bool = False
+    """Whether this attempt is a liveness probe."""
     was_sent: bool = True
-    """Whether the node may have got it."""
+    """Whether the node may have received the request."""
 
 
 class _Call:
-    """One request, until its answer is final."""
+    """The retry state machine for one request."""
 
     __slots__ = (
-        "_answer",
+        "_attempt_counter",
         "_attempts",
         "_backoff",
-        "_began",
-        "_busy",
-        "_count",
-        "_ends",
-        "_is_taken",
-        "_left",
-        "_looked",
+        "_current",
+        "_deadline",
+        "_hedges",
+        "_in_flight",
         "_may_be_stored",
-        "_next",
         "_nodes",
-        "_open",
-        "_paid",
+        "_overload_count",
+        "_probe_pending",
         "_random",
         "_reasons",
         "_request",
+        "_response",
+        "_round_delivered",
+        "_started_at",
         "_timeout",
         "_tries",
-        "_watched",
+        "_untried",
+        "_wake_at",
     )
 
     def __init__(
@@ -121,202 +120,220 @@ class _Call:
         self._nodes = nodes
         self._request = request
         self._timeout = timeout + request.wait
-        self._began = nodes.clock()
-        self._ends = self._began + MAX_TIMEOUTS * timeout + request.wait
-        self._count = Attempts() if request.is_new else None
+        self._started_at = nodes.clock()
+        self._deadline = self._started_at + MAX_TIMEOUTS * timeout + request.wait
+        self._attempt_counter = Attempts() if request.has_generated_key else None
         self._random = random
         self._attempts: list[_Attempt] = []
-        self._open = 0
-        """How many of them may still be answered."""
-        self._watched: _Attempt | None = None
-        """The newest one, while nothing came of it."""
-        self._looked = False
-        """Whether its node was asked if it lives, and has not said so yet."""
-        self._next = 0.0
-        """When to do something, if nothing comes until then."""
-        self._left: list[Endpoint] = []
-        """Whom this round has not asked."""
-        self._is_taken = False
-        """Whether any of those that it asked took the request. If not, the round is a try."""
+        self._in_flight = 0
+        """Number of attempts that await a response."""
+        self._current: _Attempt | None = None
+        """The latest attempt, while it is pending."""
+        self._probe_pending = False
+        """Whether a liveness probe to the current attempt's node is outstanding."""
+        self._wake_at = 0.0
+        """When to probe or retry if no response arrives first."""
+        self._untried: list[Endpoint] = []
+        """Endpoints not yet tried in this round."""
+        self._round_delivered = False
+        """Whether the request reached a node in this round. If not, the round counts as one
+        attempt."""
         self._tries = 0
-        self._paid = 0
-        self._busy = 0
-        self._backoff = FIRST_PAUSE
-        self._answer: Reply | None = None
+        self._hedges = 0
+        self._overload_count = 0
+        self._backoff = INITIAL_BACKOFF
+        self._response: Reply | None = None
         self._reasons: dict[str, str] = {}
         self._may_be_stored = False
 
     def steps(self) -> Steps[Reply]:
         nodes = self._nodes
         while True:
-            if scout := nodes.take_scout():
-                yield Scout(scout)
+            if refresh := nodes.take_refresh():
+                yield Spawn(refresh)
             step, now = Send(None, self._request, 0.0), nodes.clock()
-            if self._watched and now >= self._next:
-                self._wonder(self._watched, step, now)
-            if not self._watched:
-                if self._tries >= MAX_TRIES:
+            if self._current and now >= self._wake_at:
+                self._on_slow_response(self._current, step, now)
+            if not self._current:
+                if self._tries >= MAX_ATTEMPTS:
                     break
-                if now >= self._next:
+                if now >= self._wake_at:
                     self._start(step, now)
-            step.seconds = max(min(self._next, self._ends) - now, 0.0)
+            step.seconds = max(min(self._wake_at, self._deadline) - now, 0.0)
             outcome = yield step
             if outcome:
-                number, said = outcome
-                if self._take(self._attempts[number], said):
+                number, result = outcome
+                if self._on_result(self._attempts[number], result):
                     break
-            elif nodes.clock() >= self._ends:
+            elif nodes.clock() >= self._deadline:
                 break
         return self._result()
 
     def _start(self, step: Send, now: float) -> None:
         """Sends the request to the next endpoint."""
         nodes, request = self._nodes, self._request
-        if not self._left:
-            self._is_taken = False
-            self._left = nodes.order(request.table, request.partition_key)
-        endpoint = self._left.pop(0)
+        if not self._untried:
+            self._round_delivered = False
+            self._untried = nodes.order(request.table, request.partition_key)
+        endpoint = self._untried.pop(0)
         step.endpoint, step.is_first = endpoint.url, not self._attempts
-        if self._count and now >= endpoint.old_until:
-            self._count.sent = self._count.sent or nodes.time_at(self._began)
-            step.attempts = self._count
-        self._watched = _Attempt(endpoint, now)
-        self._attempts.append(self._watched)
-        self._open += 1
+        if self._attempt_counter and now >= endpoint.legacy_until:
+            self._attempt_counter.sent = self._attempt_counter.sent or nodes.time_at(
+                self._started_at
+            )
+            step.attempts = self._attempt_counter
+        self._current = _Attempt(endpoint, now)
+        self._attempts.append(self._current)
+        self._in_flight += 1
         self._tries += 1
-        self._next = now + self._patience(endpoint)
+        self._wake_at = now + self._hedge_delay(endpoint)
 
-    def _patience(self, endpoint: Endpoint) -> float:
-        """How many seconds to wait before it is odd that there is no answer."""
+    def _hedge_delay(self, endpoint: Endpoint) -> float:
+        """Returns the seconds to wait for a response before probing or hedging."""
         request = self._request
         if len(self._nodes.endpoints) == 1:
             return self._timeout
-        # What adds to others, and batches that may, need more than a moment to be sent twice.
-        if request.wait or (request.is_write and request.kind in (Kind.OPERATE, Kind.MANY)):
-            return LOOK_EVERY
-        usual = endpoint.usual[request.kind].patience(request)
-        return min(usual, self._timeout)
+        # Duplicate operations are not harmless, so wait longer for them and for batches, which may
+        # contain them.
+        if request.wait or (
+            request.is_write and request.kind in (RequestKind.OPERATE, RequestKind.MANY)
+        ):
+            return PROBE_INTERVAL
+        latency = endpoint.latency[request.kind].hedge_delay(request)
+        return min(latency, self._timeout)
 
-    def _wonder(self, watched: _Attempt, step: Send, now: float) -> None:
-        """There is no answer yet: waits on, or goes on to another endpoint."""
-        endpoint, waited = watched.endpoint, now - watched.began
-        request, is_single = self._request, self._request.kind is Kind.WRITE
-        look_patience = WRITE_LOOK_PATIENCE if is_single else LOOK_PATIENCE
-        # A read may be asked twice. A write that is only slow would be carried out twice, and nodes
-        # know it for one only until some others have followed; so a node that lives is waited for.
-        may_live = not self._looked and not self._nodes.hangs(endpoint, watched.began)
-        if (request.wait or request.is_write) and waited < self._timeout and may_live:
-            patience = self._patience(endpoint)
-            if endpoint.heard > now - patience:
-                self._next = endpoint.heard + patience
+    def _on_slow_response(self, attempt: _Attempt, step: Send, now: float) -> None:
+        """Handles an overdue response: keeps waiting, probes the node or fails over."""
+        endpoint, waited = attempt.endpoint, now - attempt.started_at
+        request, is_single = self._request, self._request.kind is RequestKind.WRITE
+        probe_timeout = WRITE_PROBE_TIMEOUT if is_single else PROBE_TIMEOUT
+        # Reads are safe to hedge. A hedged write could be applied twice, because nodes retain a
+        # limited number of idempotency keys, so keep waiting while the node is alive.
+        may_be_alive = not self._probe_pending and not self._nodes.is_hung(
+            endpoint, attempt.started_at
+        )
+        if (request.wait or request.is_write) and waited < self._timeout and may_be_alive:
+            hedge_delay = self._hedge_delay(endpoint)
+            if endpoint.last_response_at > now - hedge_delay:
+                self._wake_at = endpoint.last_response_at + hedge_delay
                 return
-            step.endpoint, step.request = endpoint.url, LOOK
-            self._attempts.append(_Attempt(endpoint, now, is_look=True))
-            self._looked, self._next = True, now + look_patience
+            step.endpoint, step.request = endpoint.url, PROBE
+            self._attempts.append(_Attempt(endpoint, now, is_probe=True))
+            self._probe_pending, self._wake_at = True, now + probe_timeout
             return
-        since = now - look_patience if self._looked else watched.began
-        hangs = self._nodes.is_silent(endpoint, since) or (self._looked and request.wait > 0)
-        # Whoever hangs has the request, and may yet read it.
-        self._is_taken = True
-        self._reasons[endpoint.url] = "it did not answer in time"
-        if waited >= self._timeout or (hangs and self._tries < MAX_TRIES):
-            self._go_on(now)
-        elif self._left and self._tries < MAX_TRIES and self._nodes.reserve.pay():
-            self._paid += 1
-            self._go_on(now)
+        since = now - probe_timeout if self._probe_pending else attempt.started_at
+        is_hung = self._nodes.record_silence(endpoint, since) or (
+            self._probe_pending and request.wait > 0
+        )
+        # A hung node has received the request and may still process it.
+        self._round_delivered = True
+        self._reasons[endpoint.url] = "timed out"
+        if waited >= self._timeout or (is_hung and self._tries < MAX_ATTEMPTS):
+            self._fail_over(now)
+        elif (
+            self._untried and self._tries < MAX_ATTEMPTS and self._nodes.hedge_budget.try_withdraw()
+        ):
+            self._hedges += 1
+            self._fail_over(now)
         else:
-            self._next = min(now + self._patience(endpoint), watched.began + self._timeout)
+            self._wake_at = min(
+                now + self._hedge_delay(endpoint), attempt.started_at + self._timeout
+            )
 
-    def _go_on(self, now: float, said: float | None = None) -> None:
-        """Asks the next endpoint; after a pause if all were asked, or so many seconds are said."""
-        self._watched, self._looked, self._next = None, False, now
-        if said is not None or not self._left:
-            self._next += (said or 0.0) + self._backoff * (0.5 + self._random() / 2)
+    def _fail_over(self, now: float, delay: float | None = None) -> None:
+        """Schedules the next attempt, with backoff if the round is over or `delay` is given."""
+        self._current, self._probe_pending, self._wake_at = None, False, now
+        if delay is not None or not self._untried:
+            self._wake_at += (delay or 0.0) + self._backoff * (0.5 + self._random() / 2)
             self._backoff *= 2
-            self._left.clear()
-            self._tries += not self._is_taken
+            self._untried.clear()
+            self._tries += not self._round_delivered
 
-    def _take(self, attempt: _Attempt, said: Reply | Lost) -> bool:
-        """Takes what came of an attempt. Says whether that is final."""
+    def _on_result(self, attempt: _Attempt, result: Reply | TransportFailure) -> bool:
+        """Handles the result of an attempt. Returns whether the result is final."""
         nodes, request, now = self._nodes, self._request, self._nodes.clock()
-        is_newest = attempt is self._watched
-        if attempt.is_look:
-            if isinstance(said, Reply):
-                nodes.answered(attempt.endpoint)
-                nodes.hear(attempt.endpoint, said.headers)
-                self._looked, self._next = False, now + LOOK_EVERY
+        is_newest = attempt is self._current
+        if attempt.is_probe:
+            if isinstance(result, Reply):
+                nodes.record_response(attempt.endpoint)
+                nodes.observe(attempt.endpoint, result.headers)
+                self._probe_pending, self._wake_at = False, now + PROBE_INTERVAL
             return False
-        self._open -= 1
-        if isinstance(said, Lost):
-            nodes.failed(attempt.endpoint)
-            attempt.was_sent = said.was_sent
-            self._reasons[attempt.endpoint.url] = said.reason
-            self._is_taken |= said.was_sent
-            self._tries -= not said.was_sent
-            self._may_be_stored |= said.was_sent and request.is_write
+        self._in_flight -= 1
+        if isinstance(result, TransportFailure):
+            nodes.record_failure(attempt.endpoint)
+            attempt.was_sent = result.was_sent
+            self._reasons[attempt.endpoint.url] = result.reason
+            self._round_delivered |= result.was_sent
+            self._tries -= not result.was_sent
+            self._may_be_stored |= result.was_sent and request.is_write
             if is_newest:
-                self._go_on(now)
+                self._fail_over(now)
             return False
-        self._is_taken = True
-        nodes.hear(attempt.endpoint, said.headers)
-        if said.status in REFUSALS and self._is_followed(attempt):
-            nodes.answered(attempt.endpoint)
+        self._round_delivered = True
+        nodes.observe(attempt.endpoint, result.headers)
+        if result.status in STATE_DEPENDENT_STATUSES and self._is_superseded(attempt):
+            nodes.record_response(attempt.endpoint)
             return False
-        is_final = said.status not in PASSING
-        says_time = is_final and not request.wait
-        nodes.answered(attempt.endpoint, request.kind if says_time else None, now - attempt.began)
-        self._may_be_stored |= request.is_write and is_uncertain(said)
-        self._answer = said
+        is_final = result.status not in RETRYABLE_STATUSES
+        is_latency_sample = is_final and not request.wait
+        nodes.record_response(
+            attempt.endpoint, request.kind if is_latency_sample else None, now - attempt.started_at
+        )
+        self._may_be_stored |= request.is_write and is_uncertain(result)
+        self._response = result
         if is_final:
-            nodes.reserve.earn(1.0 if self._paid and is_newest else SHARE)
+            nodes.hedge_budget.deposit(1.0 if self._hedges and is_newest else HEDGE_RATIO)
             return True
-        # One that is only starting says nothing of the others.
-        self._busy += json_of(said).get("code") != "not_ready"
+        # A node that is still starting does not indicate cluster overload.
+        self._overload_count += json_body(result).get("code") != "not_ready"
         if is_newest:
-            # Limits count for all nodes together.
-            is_common = said.status == 429 or self._busy >= BUSY_TWICE
-            self._go_on(now, retry_after(said) if is_common or not self._left else None)
+            # Rate limits are cluster-wide, so immediate failover would not help.
+            is_cluster_wide = result.status == 429 or self._overload_count >= OVERLOAD_THRESHOLD
+            self._fail_over(
+                now, retry_after(result) if is_cluster_wide or not self._untried else None
+            )
         return False
 
-    def _is_followed(self, attempt: _Attempt) -> bool:
-        """Whether a write of one item was sent again after this attempt."""
-        if self._request.kind not in (Kind.WRITE, Kind.OPERATE):
+    def _is_superseded(self, attempt: _Attempt) -> bool:
+        """Returns whether a single-item write was retried after this attempt."""
+        if self._request.kind not in (RequestKind.WRITE, RequestKind.OPERATE):
             return False
-        later = itertools.takewhile(lambda one: one is not attempt, reversed(self._attempts))
-        return any(one.was_sent and not one.is_look for one in later)
+        later = itertools.takewhile(lambda other: other is not attempt, reversed(self._attempts))
+        return any(other.was_sent and not other.is_probe for other in later)
 
     def _result(self) -> Reply:
         request = self._request
-        uncertain = self._may_be_stored or (request.is_write and self._open > 0)
+        uncertain = self._may_be_stored or (request.is_write and self._in_flight > 0)
         key = request.headers.get("idempotency-key", "")
-        if self._answer is None:
-            why = _nobody(self._reasons, uncertain)
+        if self._response is None:
+            reason = _unavailable_message(self._reasons, uncertain)
             if not uncertain:
-                raise Unavailable(why)
-            unknown = UnknownUnavailable(why, may_be_stored=True)
+                raise Unavailable(reason)
+            unknown = UnknownUnavailable(reason, may_be_stored=True)
             unknown.idempotency_key = key
             raise unknown
-        self._answer.table, self._answer.idempotency_key = request.table, key
-        self._answer.may_be_stored = uncertain
-        return self._answer
+        self._response.table, self._response.idempotency_key = request.table, key
+        self._response.may_be_stored = uncertain
+        return self._response
 
 
 def is_uncertain(reply: Reply) -> bool:
-    """Whether a write with this answer may be stored, although it does not say that it is."""
-    return reply.status >= 400 and says_maybe(reply.status, json_of(reply))
+    """Returns whether a write may have been stored despite an error response."""
+    return reply.status >= 400 and may_have_stored(reply.status, json_body(reply))
 
 
 def retry_after(reply: Reply) -> float:
-    """The seconds that an answer says; 0 if it says none, or a date."""
-    said = reply.headers.get("retry-after", "")
-    return min(float(said), MAX_PAUSE) if said.isascii() and said.isdigit() else 0.0
+    """Returns the capped `Retry-After` in seconds, or 0 if the header is absent or a date."""
+    header = reply.headers.get("retry-after", "")
+    return min(float(header), MAX_RETRY_AFTER) if header.isascii() and header.isdigit() else 0.0
 
 
-def _nobody(reasons: dict[str, str], uncertain: bool) -> str:
+def _unavailable_message(reasons: dict[str, str], uncertain: bool) -> str:
     tried = "; ".join(f"{endpoint}: {reason}" for endpoint, reason in reasons.items())
-    todo = (
-        "the write may be stored all the same, so read before you write again"
+    advice = (
+        "the write may have been stored, so read before you write again"
         if uncertain
-        else "start a node with `kinfold dev`, or give the client the endpoint of one that runs"
+        else "check the endpoints, or start a node with `kinfold dev`"
     )
-    return f"no node answered ({tried}); {todo}"
+    return f"no node responded ({tried}); {advice}"

@@ -1,4 +1,4 @@
-"""What can go wrong, and what to do about it."""
+"""Exception types, and their construction from error responses."""
 
 from __future__ import annotations
 
@@ -12,38 +12,39 @@ from .values import DECIMAL, from_json, with_floats
 if TYPE_CHECKING:
     from .items import Item
 
-SORT_KEYS = 'the table has sort keys, so a key is (partition key, sort key), like ("ada", "0001")'
+SORT_KEY_HINT = 'the table has sort keys: pass (partition key, sort key), like ("ada", "0001")'
 
 
 class KinfoldError(Exception):
-    """Anything that kinfold or the way to it has to say."""
+    """Base class of server and transport errors."""
 
 
 class Closed(KinfoldError, RuntimeError):
     """The client was closed before this call."""
 
     def __init__(self) -> None:
-        super().__init__("the client is closed: make another one, or close it later")
+        super().__init__("the client is closed; create a new one")
 
 
 class Conflict(KinfoldError):
-    """An item has several versions, and nobody folded them."""
+    """An item has unmerged siblings."""
 
 
 class Unavailable(KinfoldError):
-    """No node answered."""
+    """No node responded."""
 
     def __init__(self, message: str, may_be_stored: bool = False) -> None:
         super().__init__(message, may_be_stored)
         self.may_be_stored = may_be_stored
-        """Whether a write may be stored all the same: read before you write again."""
+        """Whether the write may have been stored despite the error. If so, read before
+        rewriting."""
 
     def __str__(self) -> str:
         return str(self.args[0])
 
 
 class Refused(KinfoldError):
-    """A node answered, and the answer is no."""
+    """The server rejected the request."""
 
     def __init__(
         self, status: int, code: str, detail: str, table: str = "", may_be_stored: bool = False
@@ -52,108 +53,109 @@ class Refused(KinfoldError):
         self.status = status
         """The HTTP status."""
         self.code = code
-        """Stable, for programs; empty if the answer came from no node."""
+        """Stable, machine-readable error code. Empty if the response did not come from a node."""
         self.detail = detail
-        """For people."""
+        """Human-readable description of the error."""
         self.table = table
-        """The table that the call was about, if it was one."""
+        """The table that the request addressed, if any."""
         self.may_be_stored = may_be_stored
-        """Whether a write may be stored all the same: read before you write again."""
+        """Whether the write may have been stored despite the error. If so, read before
+        rewriting."""
 
     def __str__(self) -> str:
-        about = ", ".join(filter(None, [self.code, self.table and f"table {self.table!r}"]))
-        return f"{self.detail} ({about})" if about else self.detail
+        details = ", ".join(filter(None, [self.code, self.table and f"table {self.table!r}"]))
+        return f"{self.detail} ({details})" if details else self.detail
 
 
 class PreconditionFailed(Refused):
-    """The item of a strict table is not as the write wants it, and nothing was changed."""
+    """The precondition of a write to a strict table failed. Nothing was changed."""
 
     etag: str = ""
-    """That of the item as it is; empty if there is none."""
+    """The item's current ETag, or empty if the item does not exist."""
     version: int | None = None
-    """Likewise."""
+    """The item's current version, if the item exists."""
     item: Item | None = None
-    """The item as it is, if the answer has it. A GET tells it else."""
+    """The current item, if the response included it. Otherwise use `get`."""
 
 
 class OperationRefused(Refused):
-    """The present state of the item forbids the operation, and nothing was changed."""
+    """The item's current state does not allow the operation. Nothing was changed."""
 
 
 class OutcomeForgotten(Refused):
-    """The write was first sent too long ago for its outcome to be known, and nothing was done now:
-    read the item."""
+    """The retry arrived after the deduplication window and was not applied. Read the item to learn
+    whether the original write succeeded."""
 
 
 class OutcomeUnknown(KinfoldError):
-    """Nobody can say whether the write was done, after all attempts: no node answered, or none
-    heard from enough others. It is also a `Refused` if there was an answer, and else an
-    `Unavailable`.
+    """The write may or may not have been applied: no node responded, or none reached a quorum. The
+    exception is also a `Refused` if there was a response, and an `Unavailable` otherwise.
 
-    To find out, make the same call with this `idempotency_key`: it is still one write."""
+    To learn the outcome, repeat the call with this `idempotency_key`. The retry is deduplicated.
+    """
 
     idempotency_key: str = ""
 
 
 class UnknownRefused(Refused, OutcomeUnknown):
-    """There was an answer."""
+    """The outcome of a write is unknown after an error response."""
 
 
 class UnknownUnavailable(Unavailable, OutcomeUnknown):
-    """There was none."""
+    """The outcome of a write is unknown because no node responded."""
 
 
-BY_CODE: Mapping[str, tuple[type[Refused], bool]] = {
+ERRORS_BY_CODE: Mapping[str, tuple[type[Refused], bool]] = {
     "precondition_failed": (PreconditionFailed, False),
     "operation_refused": (OperationRefused, False),
     "outcome_forgotten": (OutcomeForgotten, True),
 }
-"""The refusals that have a class of their own, and whether the write may be stored, whatever became
-of earlier attempts."""
+"""Maps an error code to its exception class and `may_be_stored` value, which holds regardless of
+earlier attempts."""
 
 
-def json_of(reply: Reply) -> Mapping[str, Any]:
-    """What an answer says, be it a problem or a page; nothing if it is no JSON object."""
+def json_body(reply: Reply) -> Mapping[str, Any]:
+    """Parses a response body. Returns an empty mapping if the body is not a JSON object."""
     has_decimals = DECIMAL.encode() in reply.body
     try:
-        said = from_json(reply.body, has_decimals)
+        body = from_json(reply.body, has_decimals)
     except ValueError:
         return {}
-    if not isinstance(said, dict):
+    if not isinstance(body, dict):
         return {}
     if has_decimals:
-        alone = [said["item"]] if "item" in said else []
-        for item in [*said.get("items", []), *said.get("answers", []), *alone]:
+        single = [body["item"]] if "item" in body else []
+        for item in [*body.get("items", []), *body.get("answers", []), *single]:
             for version in [item, *item.get("conflict", [])]:
                 if "value" in version and DECIMAL not in version.get("content_type", ""):
                     version["value"] = with_floats(version["value"])
-    return said
+    return body
 
 
-def refusal(reply: Reply) -> Refused:
-    """An answer that is no, or that no node gives."""
-    said = json_of(reply) if reply.status >= 400 else {}
-    detail = said.get("detail") or (
-        f"the answer, HTTP {reply.status}, is not a kinfold node's: check the endpoint, and what "
-        "is between it and you"
+def error_from_reply(reply: Reply) -> Refused:
+    """Builds the exception for an error response or a response from a non-kinfold server."""
+    body = json_body(reply) if reply.status >= 400 else {}
+    detail = body.get("detail") or (
+        f"the response (HTTP {reply.status}) is not from a kinfold node: check the endpoint and "
+        "any proxies"
     )
-    # Nodes show the path of an item, which users of this client never write.
-    detail = re.sub("the table has sort keys:.*", SORT_KEYS, str(detail))
-    code = str(said.get("code", ""))
+    # The server's hint shows a URL path. Replace it with this client's key syntax.
+    detail = re.sub("the table has sort keys:.*", SORT_KEY_HINT, str(detail))
+    code = str(body.get("code", ""))
     is_unknown = reply.may_be_stored and reply.status >= 429
-    usual = UnknownRefused if is_unknown else Refused, reply.may_be_stored
-    kind, may_be_stored = BY_CODE.get(code, usual)
-    refused = kind(reply.status, code, detail, reply.table, may_be_stored)
-    if isinstance(refused, OutcomeUnknown):
-        refused.idempotency_key = reply.idempotency_key
-    return refused
+    default = UnknownRefused if is_unknown else Refused, reply.may_be_stored
+    error_type, may_be_stored = ERRORS_BY_CODE.get(code, default)
+    error = error_type(reply.status, code, detail, reply.table, may_be_stored)
+    if isinstance(error, OutcomeUnknown):
+        error.idempotency_key = reply.idempotency_key
+    return error
 
 
-def says_maybe(status: int, said: Mapping[str, Any]) -> bool:
-    """Whether a write with this error may be stored. A proxy does not say, nor does it know."""
-    return bool(said.get("stored", "maybe" if status >= 500 else "no") == "maybe")
+def may_have_stored(status: int, body: Mapping[str, Any]) -> bool:
+    """Returns whether a failed write may have been stored. Assumes so for a proxy's 5xx."""
+    return bool(body.get("stored", "maybe" if status >= 500 else "no") == "maybe")
 
 
 def is_absent(status: int, code: object) -> bool:
-    """Whether there is no such item. Any other 404 is a mistake, such as a wrong table."""
+    """Returns whether the item does not exist. Other 404s, such as an unknown table, are errors."""
     return status == 404 and code == "not_found"

@@ -1,4 +1,4 @@
-"""Items, as reads, lists and changes show them."""
+"""Result types of reads, scans and the change feed, and their parsers."""
 
 from __future__ import annotations
 
@@ -9,31 +9,30 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from .errors import Conflict, PreconditionFailed, is_absent, json_of, refusal
+from .errors import Conflict, PreconditionFailed, error_from_reply, is_absent, json_body
 from .keys import Key, Part
 from .messages import Reply
-from .times import moment
+from .times import parse_timestamp
 from .values import decode, is_json
 
 
 @dataclass(frozen=True, kw_only=True)
 class Item:
-    """What there is of an item."""
+    """The result of reading an item, which may not exist."""
 
     versions: Sequence[Any]
-    """Its values: none if it is absent, and several if they were written at the same time and
-    nobody folded them."""
+    """The sibling values: none if the item is absent, several after unmerged concurrent writes."""
     context: str = field(default="", repr=False)
-    """What this read has seen: a write with it replaces that, and nothing else."""
+    """The causal context. A write that passes it replaces exactly the siblings read here."""
     expires: datetime | None = None
-    """When it ends, if it does."""
+    """The expiry time, if the item has one."""
     etag: str = field(default="", repr=False)
-    """Another one means another state."""
+    """The ETag, which identifies the item's state."""
     version: int | None = field(default=None, repr=False)
-    """Only in strict tables: it rises with every change, also after the item was deleted."""
+    """The item version (strict tables only). Increases with every write, even across deletes."""
     content_type: str = ""
     reason: str = field(default="", repr=False)
-    """Why the table's reconciler did not fold the versions."""
+    """The reason why the reconciler failed to merge the siblings, if any."""
 
     @property
     def exists(self) -> bool:
@@ -41,25 +40,24 @@ class Item:
 
     @property
     def value(self) -> Any:
-        """The value; None if there is none. Raises `Conflict` if there are several."""
+        """The value, or None if the item is absent. Raises `Conflict` if there are siblings."""
         if len(self.versions) > 1:
-            why = f" ({self.reason})" if self.reason else ""
+            reason = f" ({self.reason})" if self.reason else ""
             raise Conflict(
-                f"the item has {len(self.versions)} versions that nobody folded{why}: pass "
-                "`fold=` to update(), or write what `.versions` come to, with this item's "
-                "`.context`"
+                f"the item has {len(self.versions)} unmerged siblings{reason}: pass `fold=` to "
+                "update(), or merge `.versions` and write the result with the item's `.context`"
             )
         return self.versions[0] if self.versions else None
 
 
 class Written(str):
-    """What a write came to: the context for the next write, as text."""
+    """The result of a write. Its string value is the causal context for the next write."""
 
     etag: str
-    """In strict tables that of the item, for `if_match`; else empty."""
+    """The item's new ETag, for `if_match`. Empty in eventual tables."""
     version: int | None
-    """Only in strict tables: a greater one with every change. Send it along to whatever a lock
-    guards."""
+    """The item version (strict tables only). Increases with every write, so it can serve as a
+    fencing token."""
 
     def __new__(cls, context: str = "", etag: str = "", version: int | None = None) -> Written:
         written = super().__new__(cls, context)
@@ -69,119 +67,124 @@ class Written(str):
 
 @dataclass(frozen=True, kw_only=True)
 class Entry(Item):
-    """An item of a list."""
+    """An item returned by a scan or range query."""
 
     partition_key: Part
-    """Text, or bytes that are no UTF-8."""
+    """A string, or bytes if the key is not valid UTF-8."""
     sort_key: Part | None
     written_at: datetime | None
 
     @property
     def key(self) -> Key:
-        """The key, as calls take it."""
+        """The item key, in the form that table methods accept."""
         return self.partition_key if self.sort_key is None else (self.partition_key, self.sort_key)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Change(Entry):
-    """An item that changed, as it is now."""
+    """A change feed entry, which holds the item's current state."""
 
     deleted: bool
     expired: bool
-    """Whether it is gone because its time was over."""
+    """Whether the item was removed because it expired."""
     cursor: str = field(repr=False)
-    """Where to go on. Keep it when this change is dealt with; a few may then come again."""
+    """The position to resume from. Save it after processing this change. Some changes may be
+    redelivered after resuming."""
 
 
-def item_of(reply: Reply) -> Item:
-    """What an answer to a GET or to an operation means."""
+def parse_item(reply: Reply) -> Item:
+    """Parses the response to a GET or an operation."""
     headers = reply.headers
     content_type = headers.get("content-type", "")
     if reply.status == 200:
         versions = [decode(reply.body, content_type)]
     elif reply.status == 300:
         siblings = json.loads(reply.body)["siblings"]
-        # A sibling without a value is a deletion, which loses against what it had not seen.
+        # A sibling without a value is a tombstone, which loses to concurrent writes.
         versions = [
             decode(base64.b64decode(sibling["value"]), sibling["content_type"])
             for sibling in siblings
             if sibling["value"] is not None
         ]
         content_type = ""
-    elif is_absent(reply.status, json_of(reply).get("code")):
+    elif is_absent(reply.status, json_body(reply).get("code")):
         versions, content_type = [], ""
     else:
-        raise refusal(reply)
+        raise error_from_reply(reply)
     return Item(
         versions=versions,
         context=headers.get("kinfold-context", ""),
-        expires=moment(headers.get("kinfold-expires")),
+        expires=parse_timestamp(headers.get("kinfold-expires")),
         etag=headers.get("etag", ""),
-        version=version_of(reply),
+        version=parse_version(reply),
         content_type=content_type,
         reason=headers.get("kinfold-reconcile-error", ""),
     )
 
 
-def version_of(reply: Reply) -> int | None:
-    """The version of a strict table's item."""
+def parse_version(reply: Reply) -> int | None:
+    """Returns the item version, or None if the response has none."""
     version = reply.headers.get("kinfold-version")
     return int(version) if version else None
 
 
-def written_of(reply: Reply) -> Written:
-    """What a put or a delete came to. To delete what is not there is no error."""
+def parse_write_result(reply: Reply) -> Written:
+    """Parses the response to a put or delete. Deleting a missing item succeeds."""
     headers = reply.headers
     context = headers.get("kinfold-context", "")
     if reply.status < 300:
-        return Written(context, headers.get("etag", ""), version_of(reply))
-    said = json_of(reply)
-    if is_absent(reply.status, said.get("code")):
+        return Written(context, headers.get("etag", ""), parse_version(reply))
+    fields = json_body(reply)
+    if is_absent(reply.status, fields.get("code")):
         return Written(context)
-    refused = refusal(reply)
-    if isinstance(refused, PreconditionFailed):
-        refused.etag, refused.version = headers.get("etag", ""), version_of(reply)
-        if "item" in said:
-            refused.item = Item(**shown(said["item"]))
-        elif not refused.etag:
-            refused.item = Item(versions=[], context=context)
-    raise refused
+    error = error_from_reply(reply)
+    if isinstance(error, PreconditionFailed):
+        error.etag, error.version = headers.get("etag", ""), parse_version(reply)
+        if "item" in fields:
+            error.item = Item(**item_fields(fields["item"]))
+        elif not error.etag:
+            error.item = Item(versions=[], context=context)
+    raise error
 
 
-def shown(said: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of an `Item` that is written in JSON, as in lists and batches."""
-    versions = said.get("conflict", [said])
+def item_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Converts a JSON item from a scan or batch into arguments for `Item`."""
+    versions = fields.get("conflict", [fields])
     return {
-        "versions": [_value(one) for one in versions if "value" in one or "value_base64" in one],
-        "context": said.get("context", ""),
-        "expires": moment(said.get("expires")),
-        "etag": said.get("etag", ""),
-        "version": said.get("version"),
-        "content_type": said.get("content_type", ""),
-        "reason": said.get("reason", ""),
+        "versions": [
+            _parse_value(sibling)
+            for sibling in versions
+            if "value" in sibling or "value_base64" in sibling
+        ],
+        "context": fields.get("context", ""),
+        "expires": parse_timestamp(fields.get("expires")),
+        "etag": fields.get("etag", ""),
+        "version": fields.get("version"),
+        "content_type": fields.get("content_type", ""),
+        "reason": fields.get("reason", ""),
     }
 
 
-def shown_entry(said: Mapping[str, Any]) -> dict[str, Any]:
-    """The same of an `Entry`."""
-    return shown(said) | {
-        "partition_key": _part(said, "partition_key"),
-        "sort_key": _part(said, "sort_key"),
-        "written_at": moment(said.get("written_at")),
+def entry_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Converts a JSON item from a scan into arguments for `Entry`."""
+    return item_fields(fields) | {
+        "partition_key": _parse_key_part(fields, "partition_key"),
+        "sort_key": _parse_key_part(fields, "sort_key"),
+        "written_at": parse_timestamp(fields.get("written_at")),
     }
 
 
-def _value(said: Mapping[str, Any]) -> Any:
-    content_type = said.get("content_type", "")
-    if "value_base64" in said:
-        return decode(base64.b64decode(said["value_base64"]), content_type)
-    value = said["value"]
-    # Any type but JSON comes as text.
+def _parse_value(fields: Mapping[str, Any]) -> Any:
+    content_type = fields.get("content_type", "")
+    if "value_base64" in fields:
+        return decode(base64.b64decode(fields["value_base64"]), content_type)
+    value = fields["value"]
+    # Values of other content types are encoded as JSON strings.
     return value if is_json(content_type) else decode(value.encode(), content_type)
 
 
-def _part(said: Mapping[str, Any], name: str) -> Part | None:
-    if f"{name}_base64" in said:
-        return base64.b64decode(said[f"{name}_base64"])
-    key = said.get(name)
+def _parse_key_part(fields: Mapping[str, Any], name: str) -> Part | None:
+    if f"{name}_base64" in fields:
+        return base64.b64decode(fields[f"{name}_base64"])
+    key = fields.get(name)
     return None if key is None else str(key)

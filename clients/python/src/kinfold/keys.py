@@ -1,4 +1,4 @@
-"""Keys, and the paths that they are written in."""
+"""Item keys and their encoding in URLs."""
 
 from __future__ import annotations
 
@@ -8,56 +8,56 @@ from .values import utf8
 
 Part = str | bytes
 Key = Part | tuple[Part, Part]
-"""A partition key, or a partition key and a sort key. Text means its UTF-8."""
+"""A partition key, or a (partition key, sort key) pair. Strings are encoded as UTF-8."""
 
 
 def part(key: object) -> bytes:
-    """The bytes of one key."""
+    """Encodes a partition key or sort key as bytes."""
     if isinstance(key, bytes):
         return key
     if isinstance(key, str):
         return utf8(key)
     raise TypeError(
-        f"{key!r} is no key: a key is str or bytes, and (partition key, sort key) in tables with "
-        "sort keys"
+        f"invalid key {key!r}: expected str or bytes, or (partition key, sort key) in a table "
+        "with sort keys"
     )
 
 
 def parts(key: object) -> tuple[bytes, bytes | None]:
-    """The bytes of the partition key, and of the sort key if there is one."""
+    """Returns the partition key and the optional sort key as bytes."""
     if not isinstance(key, tuple):
         return part(key), None
     if len(key) != 2:
-        raise TypeError(f"{key!r} is no key: a tuple has a partition key and a sort key")
+        raise TypeError(f"invalid key {key!r}: a tuple must be (partition key, sort key)")
     return part(key[0]), part(key[1])
 
 
 def segment(data: bytes) -> str:
-    """Percent-encodes bytes for a path or a query.
+    """Percent-encodes bytes for a path or query.
 
-    Dots are encoded, too: a segment `..` would be taken for the way up.
+    Dots are also encoded, so that path normalization does not remove a `..` segment.
     """
     return quote(data, safe="").replace(".", "%2E")
 
 
-def table_path(table: str, rest: str = "") -> str:
+def table_path(table: str, suffix: str = "") -> str:
     if not isinstance(table, str):
-        raise TypeError(f"{table!r} is no table: its name is str")
-    return f"/v1/tables/{segment(utf8(table))}{rest}"
+        raise TypeError(f"table name must be a string, got {table!r}")
+    return f"/v1/tables/{segment(utf8(table))}{suffix}"
 
 
 def item_path(table: str, key: Key) -> str:
     partition, sort = parts(key)
-    end = "" if sort is None else f"/{segment(sort)}"
-    return table_path(table, f"/items/{segment(partition)}{end}")
+    suffix = "" if sort is None else f"/{segment(sort)}"
+    return table_path(table, f"/items/{segment(partition)}{suffix}")
 
 
 def with_query(path: str, **parameters: object) -> str:
-    """Adds those parameters that are not None."""
-    said = {
+    """Appends a query string, omitting parameters that are None."""
+    encoded = {
         name: value if isinstance(value, bytes) else str(value).encode()
         for name, value in parameters.items()
         if value is not None
     }
-    query = "&".join(f"{name}={segment(value)}" for name, value in said.items())
+    query = "&".join(f"{name}={segment(value)}" for name, value in encoded.items())
     return f"{path}?{query}" if query else path

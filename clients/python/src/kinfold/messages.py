@@ -1,7 +1,7 @@
-"""What is asked and answered, in the terms of HTTP, and the steps that a call consists of.
+"""HTTP messages and the I/O steps of a call.
 
-A call is a generator. It yields steps, is sent what came of each, and returns its result. Both
-clients carry out the same steps: one waits for them, the other awaits them.
+A call is a generator that performs no I/O itself: it yields steps, receives their outcomes and
+returns its result. The synchronous and asyncio clients drive the same generators.
 """
 
 from __future__ import annotations
@@ -14,39 +14,39 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-class Kind(IntEnum):
-    """Requests that take about as long as each other."""
+class RequestKind(IntEnum):
+    """Classes of requests with similar latency."""
 
     READ = 0
-    """Of one item."""
+    """A single-item read."""
     WRITE = 1
-    """Of one item."""
+    """A single-item put or delete."""
     OPERATE = 2
-    """On one item. Its first owner carries that out, and all other nodes wait for it."""
+    """A single-item operation. The item's first primary applies it while other nodes wait."""
     MANY = 3
-    """Of many items, or of none."""
+    """A multi-item or metadata request."""
     TABLE = 4
-    """A change of a table, which waits for all nodes."""
+    """A change to a table definition, which waits for all nodes."""
 
 
 @dataclass(slots=True)
 class Request:
-    """What is asked, of no node in particular. Any request may be sent again: it reads, or each
-    write in it carries an idempotency key."""
+    """An HTTP request for any endpoint. It is always safe to retry, because it either reads or
+    carries an idempotency key for each write."""
 
     method: str
     path: str
-    """Percent-encoded, with the query."""
+    """The percent-encoded path and query string."""
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes = b""
     table: str = ""
     partition_key: bytes | None = None
-    """Of the item or items that it is about, if they are those of one."""
-    kind: Kind = Kind.MANY
+    """The partition key to route by, if the request addresses only one."""
+    kind: RequestKind = RequestKind.MANY
     wait: float = 0.0
-    """For how many seconds a node may keep the answer back."""
-    is_new: bool = False
-    """Whether it is a write that nobody has sent before: its idempotency key was drawn for it."""
+    """Long-poll duration in seconds."""
+    has_generated_key: bool = False
+    """Whether the idempotency key was generated for this call, so no earlier call has sent it."""
 
     @property
     def is_write(self) -> bool:
@@ -55,14 +55,14 @@ class Request:
 
 @dataclass(slots=True)
 class Attempts:
-    """How often a write was sent, and when first. Strict tables go by it."""
+    """A write's attempt count and first send time, which strict tables use for deduplication."""
 
     count: int = 0
     sent: str | None = None
-    """When the first one was sent, by the cluster's time, if that is known."""
+    """Cluster time of the first attempt, if known."""
 
     def head(self) -> str:
-        """The headers of the next attempt."""
+        """Counts an attempt and returns its header lines."""
         self.count += 1
         sent = f"kinfold-sent: {self.sent}\r\n" if self.sent else ""
         return f"kinfold-attempt: {self.count}\r\n{sent}"
@@ -70,60 +70,59 @@ class Attempts:
 
 @dataclass(slots=True)
 class Reply:
-    """An answer, whatever its status. The names of headers are in small letters."""
+    """An HTTP response of any status. Header names are lowercase."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes
     table: str = ""
-    """That of the request."""
+    """The table that the request addressed."""
     may_be_stored: bool = False
-    """Whether it answers a write that some node may have stored all the same."""
+    """Whether the request was a write that may have been stored despite an error."""
     idempotency_key: str = ""
-    """That of the request."""
+    """The request's idempotency key."""
 
 
 @dataclass(slots=True)
-class Lost:
-    """There is no answer."""
+class TransportFailure:
+    """An attempt that failed without a response."""
 
     reason: str
     was_sent: bool
-    """Whether the node may have got the request."""
+    """Whether the node may have received the request."""
 
 
 @dataclass(slots=True)
 class Send:
-    """Send this request to this endpoint, if one is named, and then wait so many seconds until
-    anything comes of what was sent.
+    """Step that sends `request` to `endpoint`, if set, then waits up to `seconds` for any in-flight
+    request to complete.
 
-    Comes to the number of a request, in the order in which they were sent, and its outcome; to None
-    if nothing came.
+    The outcome is the completed request's index (in send order) and result, or None on timeout.
     """
 
     endpoint: str | None
     request: Request
     seconds: float
     is_first: bool = False
-    """Calls off what was sent before, and counts anew."""
+    """Whether to cancel earlier requests and restart the indexes at 0."""
     attempts: Attempts | None = None
-    """Counts how often the request is sent, if it says so."""
+    """The attempt counter, if the request should carry attempt headers."""
 
 
 @dataclass(slots=True)
 class Pause:
-    """Wait so many seconds."""
+    """Step that sleeps for `seconds`."""
 
     seconds: float
 
 
 @dataclass(slots=True)
-class Scout:
-    """Have these steps done beside the call, which does not wait for them."""
+class Spawn:
+    """Step that runs `steps` in the background without blocking the call."""
 
     steps: Steps[None]
 
 
-Step = Send | Pause | Scout
-Outcome = tuple[int, Reply | Lost] | None
+Step = Send | Pause | Spawn
+Outcome = tuple[int, Reply | TransportFailure] | None
 Steps = Generator[Step, Outcome, T]

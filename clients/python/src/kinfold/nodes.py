@@ -1,9 +1,9 @@
-"""Which endpoint to ask.
+"""Endpoint selection and health tracking.
 
-An item is asked of the first of its owners that is among the endpoints. Which node an endpoint is,
-and who owns what, scouts find out beside the calls: they read `/v1/cluster/ring` now and then, and
-more often while an endpoint does not answer, so that no call has to try whether it is back. Where
-they learn nothing, as behind a load balancer, any endpoint will do: nodes forward.
+A request goes to the item's first primary among the configured endpoints. A background refresh
+reads `/v1/cluster/ring` to learn the ring and each endpoint's node name. It runs more often while
+an endpoint is down, so that calls need not probe for recovery. Without ring information, such as
+behind a load balancer, any endpoint works because nodes forward requests.
 """
 
 from __future__ import annotations
@@ -15,47 +15,46 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 
 from .cluster_time import ClusterTime
-from .messages import Kind, Lost, Reply, Request, Send, Steps
-from .patience import Reserve, Usual
+from .messages import Reply, Request, RequestKind, Send, Steps, TransportFailure
+from .patience import HedgeBudget, LatencyEstimator
 from .ring import Ring
 
-SCOUT_EVERY = 60.0
-"""Seconds between scouts while all is well. Owners change when nodes join or leave, which is rare,
-and one who asks the wrong node loses no more than a forward."""
-SCOUT_AGAIN = 1.0
-"""Seconds between scouts while an endpoint does not answer: it should be used soon after it is
-back, and a small request a second costs nothing."""
-SCOUT_TIMEOUT = 3.0
-"""Seconds until a scout gives up on an endpoint: a live node takes milliseconds."""
+REFRESH_INTERVAL = 60.0
+"""Seconds between ring refreshes while all endpoints are healthy. Membership rarely changes, and a
+stale ring costs only one forwarding hop."""
+REFRESH_RETRY_INTERVAL = 1.0
+"""Seconds between ring refreshes while an endpoint is down, to detect its recovery quickly."""
+REFRESH_TIMEOUT = 3.0
+"""Timeout of a ring request, in seconds. A healthy node responds in milliseconds."""
 
-OLD_FOR = 60.0
-"""Seconds for which an endpoint is not told which attempt of a write this is, once it has said that
-it does not know such headers: nodes of 0.2 write each into their log."""
+LEGACY_NODE_TTL = 60.0
+"""Seconds for which attempt headers are omitted after an endpoint reports them as unknown. Version
+0.2 nodes log every request that has them."""
 
-_BUSY = (502, 503)
-"""What a node or a proxy answers that cannot serve anybody now."""
+_UNAVAILABLE_STATUSES = (502, 503)
+"""Statuses with which a node or proxy reports that it cannot serve requests."""
 
 
 class Endpoint:
-    """What is known of an endpoint."""
+    """The observed health and latency of an endpoint."""
 
-    __slots__ = ("heard", "name", "old_until", "silent_since", "url", "usual")
+    __slots__ = ("last_response_at", "latency", "legacy_until", "name", "silent_since", "url")
 
     def __init__(self, url: str) -> None:
         self.url = url
         self.name: str | None = None
-        """That of its node."""
-        self.heard = 0.0
-        """When it last answered."""
+        """The name of the node at this endpoint, if known."""
+        self.last_response_at = 0.0
+        """Monotonic time of the last response."""
         self.silent_since: float | None = None
-        """It is asked last until it answers again."""
-        self.usual = tuple(Usual() for _ in Kind)
-        self.old_until = 0.0
-        """Until when it need not be told which attempt of a write this is."""
+        """When the endpoint stopped responding. While this is set, the endpoint is tried last."""
+        self.latency = tuple(LatencyEstimator() for _ in RequestKind)
+        self.legacy_until = 0.0
+        """Attempt headers are omitted until this time."""
 
 
 class Nodes:
-    """The endpoints, and what is known of them. Threads may share it."""
+    """Thread-safe routing and health state of all endpoints."""
 
     def __init__(
         self,
@@ -66,98 +65,109 @@ class Nodes:
         self.endpoints = [Endpoint(url) for url in urls]
         self.clock = clock
         self._time = ClusterTime(clock, wall)
-        self.reserve = Reserve()
-        self._heard = 0.0
+        self.hedge_budget = HedgeBudget()
+        self._last_response_at = 0.0
         self._ring: Ring | None = None
-        self._turns = itertools.count()
-        self._next_scout = 0.0
+        self._round_robin = itertools.count()
+        self._next_refresh = 0.0
         self._lock = threading.Lock()
 
     def order(self, table: str = "", partition_key: bytes | None = None) -> list[Endpoint]:
-        """All endpoints, the best one for this partition key first."""
-        endpoints, turn = self.endpoints, next(self._turns)
+        """Returns all endpoints in order of preference for the partition key."""
+        endpoints, offset = self.endpoints, next(self._round_robin)
         if len(endpoints) == 1:
             return endpoints[:]
-        # Those that are equally good take turns.
-        turn %= len(endpoints)
-        order = endpoints[turn:] + endpoints[:turn]
+        # Break ties by round-robin.
+        offset %= len(endpoints)
+        order = endpoints[offset:] + endpoints[:offset]
         if self._ring and partition_key is not None:
-            owners = self._ring.owners_of(table, partition_key)
-            ranks: dict[str | None, int] = {name: rank for rank, name in enumerate(owners)}
-            order.sort(key=lambda one: ranks.get(one.name, len(owners)))
-        order.sort(key=lambda one: one.silent_since is not None)
+            primaries = self._ring.primaries_of(table, partition_key)
+            ranks: dict[str | None, int] = {name: rank for rank, name in enumerate(primaries)}
+            order.sort(key=lambda candidate: ranks.get(candidate.name, len(primaries)))
+        order.sort(key=lambda candidate: candidate.silent_since is not None)
         return order
 
-    def answered(self, endpoint: Endpoint, kind: Kind | None = None, seconds: float = 0.0) -> None:
-        """It answered, after so long where that says anything."""
-        endpoint.heard = self._heard = self.clock()
+    def record_response(
+        self, endpoint: Endpoint, kind: RequestKind | None = None, seconds: float = 0.0
+    ) -> None:
+        """Marks the endpoint healthy and, if `kind` is given, records a latency sample."""
+        endpoint.last_response_at = self._last_response_at = self.clock()
         endpoint.silent_since = None
         if kind is not None:
-            endpoint.usual[kind].took(seconds)
+            endpoint.latency[kind].record(seconds)
 
-    def hear(self, endpoint: Endpoint, headers: Mapping[str, str]) -> None:
-        """Notes what the headers of an answer say of its node."""
+    def observe(self, endpoint: Endpoint, headers: Mapping[str, str]) -> None:
+        """Updates the clock estimate and legacy status from response headers."""
         if date := headers.get("date"):
-            self._time.hear(endpoint.url, date)
+            self._time.observe(endpoint.url, date)
         if "kinfold-warning" in headers:
-            endpoint.old_until = self.clock() + OLD_FOR
+            endpoint.legacy_until = self.clock() + LEGACY_NODE_TTL
 
-    def time_at(self, moment: float) -> str | None:
-        """The cluster's time at a moment of the clock, if it is known."""
-        return self._time.text(self.clock() - moment)
+    def time_at(self, instant: float) -> str | None:
+        """Converts a monotonic instant to cluster time. Returns None if the offset is unknown."""
+        return self._time.http_date(self.clock() - instant)
 
-    def failed(self, endpoint: Endpoint) -> None:
-        """It took no connection, or broke one."""
-        # Another node may come back in its place.
+    def record_failure(self, endpoint: Endpoint) -> None:
+        """Records a failed or broken connection."""
+        # A different node may restart at this address.
         endpoint.name = None
-        self._avoid(endpoint)
+        self._deprioritize(endpoint)
 
-    def is_silent(self, endpoint: Endpoint, since: float) -> bool:
-        """Notes that there is no answer to what it was asked then. Says whether it is known to
-        hang: others have answered since it fell silent."""
-        if endpoint.heard <= since and endpoint.silent_since is None:
-            self._avoid(endpoint)
-        return self.hangs(endpoint, since)
+    def record_silence(self, endpoint: Endpoint, since: float) -> bool:
+        """Records that a request sent at `since` is overdue, and returns `is_hung`."""
+        if endpoint.last_response_at <= since and endpoint.silent_since is None:
+            self._deprioritize(endpoint)
+        return self.is_hung(endpoint, since)
 
-    def hangs(self, endpoint: Endpoint, since: float) -> bool:
-        """The same, and notes nothing."""
+    def is_hung(self, endpoint: Endpoint, since: float) -> bool:
+        """Returns whether other endpoints have responded since this one became unresponsive."""
         silent = endpoint.silent_since
-        # One that answered after that lives, and this request takes long.
-        return endpoint.heard <= since and silent is not None and self._heard > silent
+        # An endpoint that responded after `since` is alive; only this request is slow.
+        return (
+            endpoint.last_response_at <= since
+            and silent is not None
+            and self._last_response_at > silent
+        )
 
-    def _avoid(self, endpoint: Endpoint) -> None:
+    def _deprioritize(self, endpoint: Endpoint) -> None:
         with self._lock:
             now = self.clock()
             if endpoint.silent_since is None:
                 endpoint.silent_since = now
-            self._next_scout = min(self._next_scout, now + SCOUT_AGAIN)
+            self._next_refresh = min(self._next_refresh, now + REFRESH_RETRY_INTERVAL)
 
-    def take_scout(self) -> Steps[None] | None:
-        """The steps of a scout, if it is time for one."""
-        if len(self.endpoints) == 1 or self.clock() < self._next_scout:
+    def take_refresh(self) -> Steps[None] | None:
+        """Returns the steps of a ring refresh, or None if no refresh is due."""
+        if len(self.endpoints) == 1 or self.clock() < self._next_refresh:
             return None
         with self._lock:
-            if self.clock() < self._next_scout:
+            if self.clock() < self._next_refresh:
                 return None
-            self._next_scout = self.clock() + SCOUT_EVERY
-        return self._scout()
+            self._next_refresh = self.clock() + REFRESH_INTERVAL
+        return self._refresh()
 
-    def _scout(self) -> Steps[None]:
-        unknown = [one for one in self.endpoints if one.name is None or one.silent_since]
-        # Where all are known, one of them tells whether anything has moved.
+    def _refresh(self) -> Steps[None]:
+        unknown = [
+            candidate
+            for candidate in self.endpoints
+            if candidate.name is None or candidate.silent_since
+        ]
+        # If all endpoints are identified, one request is enough to detect ring changes.
         for endpoint in unknown or self.order()[:1]:
             request = Request("GET", "/v1/cluster/ring")
-            outcome = yield Send(endpoint.url, request, SCOUT_TIMEOUT, is_first=True)
-            self._learn(endpoint, outcome[1] if outcome else None)
+            outcome = yield Send(endpoint.url, request, REFRESH_TIMEOUT, is_first=True)
+            self._on_ring_response(endpoint, outcome[1] if outcome else None)
 
-    def _learn(self, endpoint: Endpoint, outcome: Reply | Lost | None) -> None:
-        if not isinstance(outcome, Reply) or outcome.status in _BUSY:
-            return self.failed(endpoint)
-        self.answered(endpoint)
-        self.hear(endpoint, outcome.headers)
+    def _on_ring_response(
+        self, endpoint: Endpoint, outcome: Reply | TransportFailure | None
+    ) -> None:
+        if not isinstance(outcome, Reply) or outcome.status in _UNAVAILABLE_STATUSES:
+            return self.record_failure(endpoint)
+        self.record_response(endpoint)
+        self.observe(endpoint, outcome.headers)
         try:
             document = json.loads(outcome.body)
-            self._ring, endpoint.name = Ring.of(document), str(document["node"])
+            self._ring, endpoint.name = Ring.from_json(document), str(document["node"])
         except (ValueError, LookupError, TypeError):
-            pass  # It is no node, or an older one, or the key does not allow to look.
+            pass  # Not a kinfold node, an older version, or the access key lacks permission.
         return None

@@ -1,4 +1,4 @@
-"""What a call may be told by name. Each one is passed on only if it is given."""
+"""Keyword options of table methods. Omitted options are not sent."""
 
 from __future__ import annotations
 
@@ -11,69 +11,69 @@ if TYPE_CHECKING:
     from .keys import Part
 
 Quorum = int | str
-"""How many copies: a number, "quorum" or "all"."""
+"""A replica count: a number, "quorum" or "all"."""
 
 
 class ReadOptions(TypedDict, total=False):
     r: Quorum
-    """How many copies must answer."""
+    """Read quorum: the number of replicas that must respond."""
     quorum: str
-    """"strict" counts owners only, "sloppy" also those that stand in for them."""
+    """With "strict", only primaries count toward the quorum; "sloppy" also counts fallbacks."""
 
 
 class WriteOptions(TypedDict, total=False):
     w: Quorum
-    """How many copies must be stored."""
+    """Write quorum: the number of replicas that must store the write."""
     quorum: str
-    """"strict" counts owners only, "sloppy" also those that stand in for them."""
+    """With "strict", only primaries count toward the quorum; "sloppy" also counts fallbacks."""
     idempotency_key: str
-    """Names the write, in place of a random name: a program that was restarted can then repeat
-    what it may have sent before."""
+    """Overrides the random idempotency key, so that an application can safely retry a write after a
+    restart."""
 
 
 class DeleteOptions(WriteOptions, total=False):
     context: str | Item | None
-    """What was read, or its context: the write replaces that, and nothing else."""
+    """A causal context or previously read item. The write replaces only the siblings it covers."""
 
 
 class MatchOptions(DeleteOptions, total=False):
     if_match: str | Item | None
-    """Only if the item is still the one with this `.etag`; "*" is any. In strict tables."""
+    """Requires the item to have this ETag; "*" matches any item. Strict tables only."""
 
 
 class OperateOptions(WriteOptions, total=False):
     expires: Ends | None
-    """When the item ends: "30d", "never", a timedelta or a datetime."""
+    """TTL or expiry time: "30d", "never", a timedelta or a datetime."""
 
 
 class PutOptions(MatchOptions, OperateOptions, total=False):
     if_absent: bool
-    """Only if there is no such item. In strict tables."""
+    """Requires that the item does not exist. Strict tables only."""
     content_type: str | None
-    """The type of a text or of bytes, which readers are told."""
+    """The media type of a string or bytes value, returned to readers."""
 
 
 class Bounds(TypedDict, total=False):
-    """What narrows the sort keys of a list."""
+    """Sort key bounds of a range query."""
 
     prefix: Part | None
-    """Only those that begin with it."""
+    """Returns only sort keys with this prefix."""
     start: Part | None
-    """Only those from this one on."""
+    """Inclusive lower bound."""
     end: Part | None
-    """Only those before this one."""
+    """Exclusive upper bound."""
     reverse: bool
-    """The last one comes first."""
+    """Returns items in descending order."""
 
 
 class ListOptions(Bounds, total=False):
     page: int
-    """How many items come with one request, up to 1,000; 100 when not given."""
+    """Items per request, up to 1,000. Defaults to 100."""
 
 
 class PageOptions(Bounds, total=False):
     size: int
-    """How many items the page has; 100 when not given."""
+    """Items per page. Defaults to 100."""
     cursor: str | None
     """The `.next` or `.previous` of another page."""
 

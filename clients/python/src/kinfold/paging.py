@@ -1,4 +1,4 @@
-"""Pages of a list that a program shows one at a time, forth and back."""
+"""Bidirectional pagination for user interfaces."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ if TYPE_CHECKING:
 
     from .options import Bounds
 
-ON, FROM, BEFORE = "on", "from", "before"
+CONTINUE, FROM, BEFORE = "on", "from", "before"
 
 
 @dataclass(frozen=True)
 class Page:
-    """Some items of a list. The cursors lead to other pages, for ever and in any process; they are
-    text for a link, and say nothing that its readers may not know: keys of the list."""
+    """One page of a scan. Its cursors never expire, work in any process and can be used in links.
+    They reveal only keys of the scanned range."""
 
     entries: Sequence[Entry]
     next: str | None = field(repr=False)
-    """Leads to the page after this one, if there is one."""
+    """Cursor of the next page, if there is one."""
     previous: str | None = field(repr=False)
-    """Leads to the page before this one. Those of a whole table cannot be gone back."""
+    """Cursor of the previous page, if there is one. Full table scans cannot page backward."""
 
     def __iter__(self) -> Iterator[Entry]:
         return iter(self.entries)
@@ -44,39 +44,39 @@ def page(
     cursor: str | None = None,
     **bounds: Unpack[Bounds],
 ) -> Steps[Page]:
-    """The page that a cursor leads to; without one the first."""
-    where, key, rest = _read(cursor)
-    goes_back, reverse = where == BEFORE, bounds.get("reverse", False)
-    # Bounds are those of the keys, whatever way the list goes: from `start` on, before `end`.
-    if where != ON:
-        if goes_back is reverse:
-            bounds["start"] = key + b"\0" if goes_back else key
+    """Fetches the page at `cursor`, or the first page."""
+    mode, key, server_cursor = _decode_cursor(cursor)
+    is_backward, reverse = mode == BEFORE, bounds.get("reverse", False)
+    # `start` is inclusive and `end` is exclusive, regardless of the scan direction.
+    if mode != CONTINUE:
+        if is_backward is reverse:
+            bounds["start"] = key + b"\0" if is_backward else key
         else:
-            bounds["end"] = key if goes_back else key + b"\0"
-    bounds["reverse"] = reverse is not goes_back
-    pages = ListPages(delivery, table, partition_key, **bounds, page=size, cursor=rest)
+            bounds["end"] = key if is_backward else key + b"\0"
+    bounds["reverse"] = reverse is not is_backward
+    pages = ListPages(delivery, table, partition_key, **bounds, page=size, cursor=server_cursor)
     entries: list[Entry] = []
-    # A node may give fewer, or none where much was deleted, and yet more follow.
+    # The server may return a short or empty page before the end, such as after many deletes.
     while pages.more and len(entries) < size:
         entries += yield from pages.next(size - len(entries))
-    before = None
-    if entries and partition_key is not None and (pages.more if goes_back else cursor):
-        first = entries[-1 if goes_back else 0].sort_key
-        before = _written(BEFORE, part(first))
-    if goes_back:
-        return Page(entries[::-1], _written(FROM, key), before)
-    return Page(entries, _written(where, key, pages.cursor) if pages.more else None, before)
+    previous = None
+    if entries and partition_key is not None and (pages.more if is_backward else cursor):
+        first = entries[-1 if is_backward else 0].sort_key
+        previous = _encode_cursor(BEFORE, part(first))
+    if is_backward:
+        return Page(entries[::-1], _encode_cursor(FROM, key), previous)
+    return Page(entries, _encode_cursor(mode, key, pages.cursor) if pages.more else None, previous)
 
 
-def _written(where: str, key: bytes, rest: str | None = None) -> str:
-    return f"{where}.{base64.urlsafe_b64encode(key).decode()}.{rest or ''}"
+def _encode_cursor(mode: str, key: bytes, server_cursor: str | None = None) -> str:
+    return f"{mode}.{base64.urlsafe_b64encode(key).decode()}.{server_cursor or ''}"
 
 
-def _read(cursor: str | None) -> tuple[str, bytes, str | None]:
+def _decode_cursor(cursor: str | None) -> tuple[str, bytes, str | None]:
     if cursor is None:
-        return ON, b"", None
+        return CONTINUE, b"", None
     if isinstance(cursor, str):
-        where, *parts = cursor.split(".", 2)
-        if where in (ON, FROM, BEFORE) and len(parts) == 2:
-            return where, base64.urlsafe_b64decode(parts[0]), parts[1] or None
-    raise ValueError(f"cursor is {cursor!r}: pass the `.next` or `.previous` of a page")
+        mode, *parts = cursor.split(".", 2)
+        if mode in (CONTINUE, FROM, BEFORE) and len(parts) == 2:
+            return mode, base64.urlsafe_b64decode(parts[0]), parts[1] or None
+    raise ValueError(f"invalid cursor {cursor!r}: pass the `.next` or `.previous` of a page")

@@ -1,4 +1,4 @@
-"""Answers of HTTP/1.1, read as their bytes come."""
+"""Incremental HTTP/1.1 response parsers."""
 
 from __future__ import annotations
 
@@ -9,57 +9,65 @@ import h11
 httptools: Any
 try:
     import httptools
-except ImportError:  # It is made for CPython, and not for every machine.
+except ImportError:  # httptools requires CPython and is not available on every platform.
     httptools = None
 
 
-class BadAnswer(Exception):
-    """What came is no HTTP."""
+class InvalidResponse(Exception):
+    """The response is truncated or is not valid HTTP."""
 
 
 class Parser(Protocol):
-    """Reads one answer."""
+    """Parses a single response."""
 
     status: int
     headers: dict[str, str]
-    """Their names are in small letters."""
-    may_go_on: bool
-    """Whether the connection takes another request after this answer."""
+    """Response headers, with lowercase names."""
+    keep_alive: bool
+    """Whether the connection can be reused after this response."""
 
     def feed(self, data: bytes) -> bool:
-        """Takes what came, or that nothing more comes, which is `b""`. Says whether the answer is
-        whole. Raises `BadAnswer`, also for an answer that broke off."""
+        """Consumes received bytes, or `b""` at EOF, and returns whether the response is complete.
+        Raises `InvalidResponse` if the response is malformed or truncated."""
 
     def body(self) -> bytes: ...
 
 
-class QuickParser:
-    """The parser of Node.js, which costs a twentieth of the other one."""
+class HttptoolsParser:
+    """Parser based on httptools (the Node.js parser), about 20 times faster than h11."""
 
-    __slots__ = ("_has_head", "_is_whole", "_parser", "_parts", "headers", "may_go_on", "status")
+    __slots__ = (
+        "_has_headers",
+        "_is_complete",
+        "_parser",
+        "_parts",
+        "headers",
+        "keep_alive",
+        "status",
+    )
 
     def __init__(self) -> None:
         self.status = 0
         self.headers: dict[str, str] = {}
-        self.may_go_on = False
+        self.keep_alive = False
         self._parts: list[bytes] = []
-        self._has_head = False
-        self._is_whole = False
+        self._has_headers = False
+        self._is_complete = False
         self._parser = httptools.HttpResponseParser(self)
 
     def feed(self, data: bytes) -> bool:
         if not data:
             has_length = self.headers.keys() & {"content-length", "transfer-encoding"}
-            if self._has_head and not has_length:
-                return True  # Its end is that of the connection.
-            raise BadAnswer("the connection ended before the answer")
+            if self._has_headers and not has_length:
+                return True  # The body is delimited by EOF.
+            raise InvalidResponse("connection closed before the response was complete")
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:
-            raise BadAnswer(f"the answer is no HTTP: {error}") from error
-        if self._is_whole:
-            self._parser = None  # It refers to this one, and both would wait for a collection.
-        return self._is_whole
+            raise InvalidResponse(f"invalid HTTP response: {error}") from error
+        if self._is_complete:
+            self._parser = None  # Break the reference cycle.
+        return self._is_complete
 
     def body(self) -> bytes:
         return self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
@@ -69,31 +77,31 @@ class QuickParser:
 
     def on_headers_complete(self) -> None:
         self.status = self._parser.get_status_code()
-        self._has_head = self.status >= 200
+        self._has_headers = self.status >= 200
 
     def on_body(self, data: bytes) -> None:
         self._parts.append(data)
 
     def on_message_complete(self) -> None:
         if self.status < 200:
-            self.headers.clear()  # The answer is still to come.
+            self.headers.clear()  # Skip informational (1xx) responses.
             return
-        self.may_go_on = self._parser.should_keep_alive()
-        self._is_whole = True
+        self.keep_alive = self._parser.should_keep_alive()
+        self._is_complete = True
 
 
-class PlainParser:
-    """The same in Python alone."""
+class H11Parser:
+    """Pure-Python fallback parser."""
 
     def __init__(self) -> None:
         self.status = 0
         self.headers: dict[str, str] = {}
-        self.may_go_on = False
+        self.keep_alive = False
         self._parts: list[bytes] = []
-        self._connection = h11.Connection(h11.CLIENT, max_incomplete_event_size=MAX_HEAD)
-        # It reads no answer to what was not asked. Whatever is, it is answered alike.
-        asked = h11.Request(method="GET", target="/", headers=[("host", "node")])
-        self._connection.send(asked)
+        self._connection = h11.Connection(h11.CLIENT, max_incomplete_event_size=MAX_HEADER_BYTES)
+        # h11 parses a response only after sending a request, so send a placeholder.
+        request = h11.Request(method="GET", target="/", headers=[("host", "node")])
+        self._connection.send(request)
         self._connection.send(h11.EndOfMessage())
 
     def feed(self, data: bytes) -> bool:
@@ -109,24 +117,24 @@ class PlainParser:
                 elif isinstance(event, h11.Data):
                     self._parts.append(bytes(event.data))
                 elif isinstance(event, h11.EndOfMessage):
-                    self.may_go_on = self._connection.their_state is h11.DONE
+                    self.keep_alive = self._connection.their_state is h11.DONE
                     return True
                 elif isinstance(event, h11.ConnectionClosed):
                     break
         except h11.RemoteProtocolError as error:
-            raise BadAnswer(f"the answer is no HTTP: {error}") from error
+            raise InvalidResponse(f"invalid HTTP response: {error}") from error
         if not data:
-            raise BadAnswer("the connection ended before the answer")
+            raise InvalidResponse("connection closed before the response was complete")
         return False
 
     def body(self) -> bytes:
         return b"".join(self._parts)
 
 
-MAX_HEAD = 256 << 10
-"""Bytes of an answer's head: the longest context fits, with room for other headers."""
+MAX_HEADER_BYTES = 256 << 10
+"""Maximum size of the response headers. Fits the largest causal context plus other headers."""
 
 
 def parser() -> Parser:
-    """For one answer."""
-    return QuickParser() if httptools else PlainParser()
+    """Returns the fastest available parser, for one response."""
+    return HttptoolsParser() if httptools else H11Parser()

@@ -1,31 +1,30 @@
-"""How long to wait for a node before another one is asked, too.
+"""Timing and budget of hedged requests.
 
-Promises: a node that hangs costs a few times what an answer usually takes; a cluster that is slow
-as a whole gets hardly more requests than it would without.
+Guarantees: a hung node delays a call by only a small multiple of the normal latency, and hedging
+adds little load to a cluster that is uniformly slow.
 """
 
 from __future__ import annotations
 
 from .messages import Request
 
-AT_FIRST = 0.1
-"""Seconds to wait while nothing is known: enough for another continent, TLS included."""
-LEAST = (0.005, 0.005, 0.005, 0.5, 10.0)
-"""Seconds to wait at least, by `Kind`: processes pause for some milliseconds without hanging, and
-requests for many items differ by how many they are."""
-BYTES_A_SECOND = 10e6
-"""A body may take so much longer: a slow network, or a disk."""
+INITIAL_HEDGE_DELAY = 0.1
+"""Hedge delay in seconds before any latency sample. Allows for intercontinental TLS connections."""
+MIN_HEDGE_DELAY = (0.005, 0.005, 0.005, 0.5, 10.0)
+"""Minimum hedge delay in seconds, by `RequestKind`. Healthy processes pause for a few milliseconds,
+and the latency of multi-item requests varies with their size."""
+MIN_BYTES_PER_SECOND = 10e6
+"""Assumed throughput of a slow network or disk. Extends the hedge delay for large bodies."""
 
-SHARE = 0.1
-"""So many second requests go out for each first one at most, but for those that help: few enough
-that an overloaded cluster does not notice them."""
-RESERVE = 10.0
-"""So many may go out at once when a node begins to hang. Once the first of them has an answer, the
-node is known to hang, and whoever else waits for it goes on for nothing."""
+HEDGE_RATIO = 0.1
+"""Maximum ratio of unsuccessful hedges to requests. Low enough not to worsen an overload."""
+HEDGE_BURST = 10.0
+"""Maximum burst of hedges when a node hangs. After the first hedge succeeds, the node is known to
+be hung, and other calls fail over without using the budget."""
 
 
-class Usual:
-    """What an answer usually takes, as TCP reckons its round trips (RFC 6298)."""
+class LatencyEstimator:
+    """Estimates response latency with TCP's round-trip time algorithm (RFC 6298)."""
 
     __slots__ = ("_deviation", "_mean")
 
@@ -33,39 +32,41 @@ class Usual:
         self._mean = 0.0
         self._deviation = 0.0
 
-    def took(self, seconds: float) -> None:
+    def record(self, seconds: float) -> None:
         if not self._mean:
             self._mean, self._deviation = seconds, seconds / 2
             return
-        # One that took very long says little of the next.
-        off = min(seconds, max(2 * self._usual(), AT_FIRST)) - self._mean
-        self._deviation += (abs(off) - self._deviation) / 4
-        self._mean += off / 8
+        # Clamp outliers, which are poor predictors of the next latency.
+        error = min(seconds, max(2 * self._upper_estimate(), INITIAL_HEDGE_DELAY)) - self._mean
+        self._deviation += (abs(error) - self._deviation) / 4
+        self._mean += error / 8
 
-    def patience(self, request: Request) -> float:
-        """How many seconds to wait until it is odd that there is no answer."""
-        usual = self._usual() or AT_FIRST
-        return max(usual, LEAST[request.kind]) + len(request.body) / BYTES_A_SECOND
+    def hedge_delay(self, request: Request) -> float:
+        """Returns the seconds after which the response to `request` is overdue."""
+        estimate = self._upper_estimate() or INITIAL_HEDGE_DELAY
+        return (
+            max(estimate, MIN_HEDGE_DELAY[request.kind]) + len(request.body) / MIN_BYTES_PER_SECOND
+        )
 
-    def _usual(self) -> float:
+    def _upper_estimate(self) -> float:
         return self._mean + 4 * self._deviation
 
 
-class Reserve:
-    """What second requests are paid from."""
+class HedgeBudget:
+    """A token bucket that limits hedged requests."""
 
-    __slots__ = ("_left",)
+    __slots__ = ("_tokens",)
 
     def __init__(self) -> None:
-        self._left = RESERVE
+        self._tokens = HEDGE_BURST
 
-    def earn(self, share: float = SHARE) -> None:
-        """A first request was answered; or a second one was, first, and costs nothing."""
-        self._left = min(self._left + share, RESERVE)
+    def deposit(self, tokens: float = HEDGE_RATIO) -> None:
+        """Adds tokens: a fraction for a completed request, or a full refund for a winning hedge."""
+        self._tokens = min(self._tokens + tokens, HEDGE_BURST)
 
-    def pay(self) -> bool:
-        """Whether a second request may go out."""
-        if self._left < 1:
+    def try_withdraw(self) -> bool:
+        """Takes a token for a hedged request. Returns false if the budget is exhausted."""
+        if self._tokens < 1:
             return False
-        self._left -= 1
+        self._tokens -= 1
         return True

@@ -1,4 +1,4 @@
-"""The ring: which nodes hold an item."""
+"""The consistent hashing ring, which maps items to nodes."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ from typing import Any
 
 
 def partition(table: str, partition_key: bytes, partitions: int) -> int:
-    """The partition of an item: the first bits of a hash. There are 2 to some power."""
+    """Returns an item's partition: the top bits of its hash. `partitions` is a power of two."""
     digest = hashlib.md5(table.encode() + b"\0" + partition_key, usedforsecurity=False).digest()
     return int.from_bytes(digest, "big") * partitions >> 8 * len(digest)
 
 
 @dataclass(frozen=True)
 class Ring:
-    """Who owns what."""
+    """The assignment of partitions to nodes."""
 
-    owners: Sequence[Sequence[str]]
-    """The names of each partition's nodes, the preferred one first."""
+    primaries: Sequence[Sequence[str]]
+    """The node names of each partition, in preference order."""
 
     @classmethod
-    def of(cls, document: Any) -> Ring:
-        """Reads what a node says. Raises if it is something else."""
+    def from_json(cls, document: Any) -> Ring:
+        """Parses a `/v1/cluster/ring` response. Raises if the document is malformed."""
         names = [str(node["node"]) for node in document["nodes"]]
-        owners = [[names[place] for place in places] for places in document["owners"]]
-        if len(owners).bit_count() != 1:
-            raise ValueError(f"{len(owners)} is no number of partitions")
-        return cls(owners)
+        primaries = [[names[index] for index in indexes] for indexes in document["owners"]]
+        if len(primaries).bit_count() != 1:
+            raise ValueError(f"partition count {len(primaries)} is not a power of two")
+        return cls(primaries)
 
-    def owners_of(self, table: str, partition_key: bytes) -> Sequence[str]:
-        return self.owners[partition(table, partition_key, len(self.owners))]
+    def primaries_of(self, table: str, partition_key: bytes) -> Sequence[str]:
+        return self.primaries[partition(table, partition_key, len(self.primaries))]

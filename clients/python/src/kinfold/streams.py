@@ -1,8 +1,8 @@
-"""Requests of the client that awaits: connections of an event loop.
+"""Transport of the asyncio client.
 
-Promises: each event loop has connections of its own, which are closed when it ends, as
-`asyncio.run` ends one; a connection is used by one call at a time, and again only after an answer
-that was read to its end; a forked process has connections of its own.
+Guarantees: each event loop has its own connections, which close when the loop shuts down as it does
+in `asyncio.run`. A connection serves one call at a time and is reused only after a complete
+response. A forked process opens its own connections.
 """
 
 from __future__ import annotations
@@ -16,28 +16,28 @@ from contextlib import suppress
 from typing import cast
 from weakref import WeakKeyDictionary
 
-from .messages import Lost, Outcome, Reply, Send
-from .parser import BadAnswer, Parser, parser
-from .targets import MAX_IDLE, MAX_IDLE_SECONDS, Target, lost
+from .messages import Outcome, Reply, Send, TransportFailure
+from .parser import InvalidResponse, Parser, parser
+from .targets import MAX_IDLE, MAX_IDLE_SECONDS, Target, transport_failure
 
 
 class Connection(asyncio.Protocol):
-    """A connection, which one request uses at a time."""
+    """An HTTP connection that serves one request at a time."""
 
     def __init__(self) -> None:
-        self.since = 0.0
-        self._flight: Flight | None = None
-        self._answer: Parser | None = None
+        self.idle_since = 0.0
+        self._pending: InFlightRequest | None = None
+        self._response: Parser | None = None
         self.transport: asyncio.Transport | None = None
 
-    def send(self, flight: Flight, message: bytes) -> None:
+    def send(self, pending: InFlightRequest, message: bytes) -> None:
         assert self.transport
-        self._flight, self._answer = flight, parser()
+        self._pending, self._response = pending, parser()
         self.transport.write(message)
 
     def drop(self) -> None:
-        """Closes it, whatever is under way."""
-        self._flight = None
+        """Aborts the connection, discarding any in-flight request."""
+        self._pending = None
         if self.transport:
             self.transport.abort()
 
@@ -45,75 +45,75 @@ class Connection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        flight, answer = self._flight, self._answer
-        if flight is None or answer is None:
-            self.drop()  # Nobody asked for it.
+        pending, response = self._pending, self._response
+        if pending is None or response is None:
+            self.drop()  # Unsolicited data.
             return
         assert self.transport
         try:
-            if not answer.feed(data):
+            if not response.feed(data):
                 return
-        except BadAnswer as error:
+        except InvalidResponse as error:
             self.drop()
-            flight.fails(error, has_begun=True)
+            pending.on_error(error, response_started=True)
             return
-        # It may have come before all of the request was read.
-        may_go_on = answer.may_go_on and not self.transport.get_write_buffer_size()
-        self._flight = self._answer = None
-        if not may_go_on:
+        # The response may have arrived before the whole request was sent.
+        keep_alive = response.keep_alive and not self.transport.get_write_buffer_size()
+        self._pending = self._response = None
+        if not keep_alive:
             self.drop()
-        flight.lands(answer, self if may_go_on else None)
+        pending.on_response(response, self if keep_alive else None)
 
     def connection_lost(self, error: Exception | None) -> None:
-        flight, answer, self._flight = self._flight, self._answer, None
+        pending, response, self._pending = self._pending, self._response, None
         self.transport = None
-        if flight is None or answer is None:
+        if pending is None or response is None:
             return
         try:
-            answer.feed(b"")
-            flight.lands(answer, None)
-        except BadAnswer as broken:
-            flight.fails(error or broken, has_begun=answer.status != 0)
+            response.feed(b"")
+            pending.on_response(response, None)
+        except InvalidResponse as parse_error:
+            pending.on_error(error or parse_error, response_started=response.status != 0)
 
 
-class Connections:
-    """The connections of an event loop that wait for a request."""
+class ConnectionPool:
+    """The idle connections of one event loop."""
 
     def __init__(self, targets: Mapping[str, Target]) -> None:
         self.targets = targets
         self.loop = asyncio.get_running_loop()
-        self.process = os.getpid()
+        self.pid = os.getpid()
         self._is_closed = False
         self._idle: dict[str, list[Connection]] = {name: [] for name in targets}
-        self._end: AsyncGenerator[None, None] | None = None
+        self._shutdown_hook: AsyncGenerator[None, None] | None = None
 
     async def open(self) -> None:
-        """Has them closed when the loop ends: loops end the generators that were begun in them."""
-        self._end = self._until_the_end()
-        await anext(self._end)
+        """Registers cleanup at loop shutdown, when asyncio finalizes running async generators."""
+        self._shutdown_hook = self._close_on_shutdown()
+        await anext(self._shutdown_hook)
 
-    async def _until_the_end(self) -> AsyncGenerator[None, None]:
+    async def _close_on_shutdown(self) -> AsyncGenerator[None, None]:
         try:
             yield
         finally:
             self.close()
-            # They are closed in the next turn of the loop.
+            # Transports close on the next iteration of the event loop.
             await asyncio.sleep(0)
 
-    def take(self, endpoint: str) -> Connection | None:
+    def acquire(self, endpoint: str) -> Connection | None:
         idle = self._idle[endpoint]
         while idle:
-            kept = idle.pop()
-            is_open = kept.transport and not kept.transport.is_closing()
-            if is_open and abs(time.time() - kept.since) < MAX_IDLE_SECONDS:
-                return kept
-            kept.drop()
+            connection = idle.pop()
+            is_open = connection.transport and not connection.transport.is_closing()
+            if is_open and abs(time.time() - connection.idle_since) < MAX_IDLE_SECONDS:
+                return connection
+            connection.drop()
         return None
 
-    def keep(self, endpoint: str, connection: Connection) -> None:
+    def release(self, endpoint: str, connection: Connection) -> None:
         idle = self._idle[endpoint]
         if len(idle) < MAX_IDLE and not self._is_closed:
-            connection.since = time.time()
+            connection.idle_since = time.time()
             idle.append(connection)
         else:
             connection.drop()
@@ -125,87 +125,89 @@ class Connections:
                 idle.pop().drop()
 
 
-class Loops:
-    """The connections of each event loop that a client is used in."""
+class LoopPools:
+    """One connection pool for each event loop that uses the client."""
 
     def __init__(self, targets: Mapping[str, Target]) -> None:
         self._targets = targets
-        self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, Connections] = WeakKeyDictionary()
+        self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, ConnectionPool] = (
+            WeakKeyDictionary()
+        )
 
-    async def here(self) -> Connections:
-        """Those of the loop that runs."""
+    async def current(self) -> ConnectionPool:
+        """Returns the running loop's pool, creating it if needed."""
         loop = asyncio.get_running_loop()
-        found = self._loops.get(loop)
-        # A loop that was there before a fork is another process's, and so are its connections.
-        if found is None or found.process != os.getpid():
-            found = self._loops[loop] = Connections(self._targets)
-            await found.open()
-        return found
+        pool = self._loops.get(loop)
+        # A pool created before a fork belongs to the parent process.
+        if pool is None or pool.pid != os.getpid():
+            pool = self._loops[loop] = ConnectionPool(self._targets)
+            await pool.open()
+        return pool
 
     def close(self) -> None:
-        """Closes all of them, each in its own loop."""
+        """Closes every pool on its own event loop."""
         for loop, connections in list(self._loops.items()):
-            if connections.process != os.getpid() or loop.is_closed():
+            if connections.pid != os.getpid() or loop.is_closed():
                 continue
-            # It may end in this moment, and they with it.
+            # The loop may shut down concurrently, which also closes its pool.
             with suppress(RuntimeError):
                 loop.call_soon_threadsafe(connections.close)
 
 
-class Flight:
-    """A request under way to one endpoint."""
+class InFlightRequest:
+    """An in-flight request to one endpoint."""
 
-    def __init__(self, flights: Flights, number: int, step: Send) -> None:
+    def __init__(self, group: RequestGroup, number: int, step: Send) -> None:
         assert step.endpoint is not None
-        self._flights = flights
+        self._group = group
         self._number = number
         self._endpoint = step.endpoint
-        self._target = flights.connections.targets[step.endpoint]
+        self._target = group.connections.targets[step.endpoint]
         self._step = step
         self._was_sent = False
         self._connecting: asyncio.Task[None] | None = None
-        self._connection = flights.connections.take(step.endpoint)
-        self._is_kept = self._connection is not None
+        self._connection = group.connections.acquire(step.endpoint)
+        self._is_reused = self._connection is not None
         if self._connection:
             self._send()
         else:
             self._connect()
 
     def drop(self) -> None:
-        """Calls it off."""
+        """Cancels the request."""
         if self._connecting:
             self._connecting.cancel()
         if self._connection:
             self._connection.drop()
 
-    def lands(self, answer: Parser, connection: Connection | None) -> None:
-        """There is an answer, and perhaps a connection that takes another request."""
+    def on_response(self, response: Parser, connection: Connection | None) -> None:
+        """Completes the request and returns `connection`, if reusable, to the pool."""
         self._connection = None
         if connection:
-            self._flights.connections.keep(self._endpoint, connection)
-        reply = Reply(answer.status, answer.headers, answer.body())
-        self._flights.land(self._number, reply)
+            self._group.connections.release(self._endpoint, connection)
+        reply = Reply(response.status, response.headers, response.body())
+        self._group.complete(self._number, reply)
 
-    def fails(self, error: BaseException, has_begun: bool) -> None:
+    def on_error(self, error: BaseException, response_started: bool) -> None:
         self._connection = None
-        if self._is_kept and not has_begun:
-            # It was closed while nobody used it. That says nothing of the node.
-            self._is_kept = False
+        if self._is_reused and not response_started:
+            # The pooled connection was closed while idle, which does not imply a node failure.
+            self._is_reused = False
             return self._connect()
-        return self._flights.land(self._number, lost(error, self._was_sent))
+        return self._group.complete(self._number, transport_failure(error, self._was_sent))
 
     def _connect(self) -> None:
-        self._connecting = self._flights.connections.loop.create_task(self._dial())
+        self._connecting = self._group.connections.loop.create_task(self._dial())
 
     async def _dial(self) -> None:
         target = self._target
         try:
-            _, self._connection = await self._flights.connections.loop.create_connection(
+            _, self._connection = await self._group.connections.loop.create_connection(
                 Connection, target.host, target.port, ssl=target.tls
             )
         except (OSError, UnicodeError) as error:
             self._connecting = None
-            return self.fails(error, has_begun=False)
+            return self.on_error(error, response_started=False)
         self._connecting = None
         return self._send()
 
@@ -216,24 +218,24 @@ class Flight:
         self._connection.send(self, message)
 
 
-class Flights:
-    """The requests of one call."""
+class RequestGroup:
+    """The in-flight requests of one call."""
 
-    def __init__(self, connections: Connections) -> None:
+    def __init__(self, connections: ConnectionPool) -> None:
         self.connections = connections
-        self._open: dict[int, Flight] = {}
+        self._in_flight: dict[int, InFlightRequest] = {}
         self._count = 0
-        self._landed: deque[tuple[int, Reply | Lost]] = deque()
+        self._completed: deque[tuple[int, Reply | TransportFailure]] = deque()
         self._waiter: asyncio.Future[None] | None = None
 
-    async def take(self, step: Send) -> Outcome:
-        """Carries out the step."""
+    async def execute(self, step: Send) -> Outcome:
+        """Executes a `Send` step. Returns None if no request completes in time."""
         if step.is_first:
-            self.end()
+            self.cancel_all()
         if step.endpoint is not None:
             number, self._count = self._count, self._count + 1
-            self._open[number] = Flight(self, number, step)
-        if not self._landed:
+            self._in_flight[number] = InFlightRequest(self, number, step)
+        if not self._completed:
             loop = self.connections.loop
             self._waiter = loop.create_future()
             timer = loop.call_later(step.seconds, self._wake)
@@ -242,22 +244,22 @@ class Flights:
             finally:
                 timer.cancel()
                 self._waiter = None
-        return self._landed.popleft() if self._landed else None
+        return self._completed.popleft() if self._completed else None
 
-    def land(self, number: int, outcome: Reply | Lost) -> None:
-        """A request has come to this."""
-        self._open.pop(number, None)
-        self._landed.append((number, outcome))
+    def complete(self, number: int, outcome: Reply | TransportFailure) -> None:
+        """Queues a request's result and wakes the caller."""
+        self._in_flight.pop(number, None)
+        self._completed.append((number, outcome))
         self._wake()
 
     def _wake(self) -> None:
         if self._waiter and not self._waiter.done():
             self._waiter.set_result(None)
 
-    def end(self) -> None:
-        """Calls off what is still open."""
-        for flight in self._open.values():
-            flight.drop()
-        self._open.clear()
-        self._landed.clear()
+    def cancel_all(self) -> None:
+        """Cancels all in-flight requests."""
+        for pending in self._in_flight.values():
+            pending.drop()
+        self._in_flight.clear()
+        self._completed.clear()
         self._count = 0

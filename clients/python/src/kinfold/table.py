@@ -1,4 +1,4 @@
-"""The tables of the client that waits."""
+"""The synchronous table handle."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ class Run(Protocol):
 
 
 class Table:
-    """A table of a cluster. A key is text or bytes, and in tables with sort keys a tuple
-    `(partition key, sort key)`."""
+    """A handle to a table. A key is a string or bytes, or a `(partition key, sort key)` tuple in a
+    table with sort keys."""
 
     def __init__(self, run: Run, delivery: Delivery, name: str) -> None:
         self._run = run
@@ -42,22 +42,22 @@ class Table:
         self._calls = TableCalls(delivery, name)
 
     def get(self, key: Key, **options: Unpack[ReadOptions]) -> Item:
-        """Reads an item. One that does not exist is no error: its `value` is None.
+        """Reads an item. If the item does not exist, its `value` is None.
 
         Options: `r`, `quorum`.
         """
         return self._run(self._calls.get(key, **options))
 
     def put(self, key: Key, value: Any, **options: Unpack[PutOptions]) -> Written:
-        """Writes a value: text, bytes, or anything that JSON has. Returns the context for your
-        next write; in strict tables it has an `.etag` and a `.version`.
+        """Writes a string, bytes or a JSON-serializable value. Returns the causal context for the
+        next write, which in strict tables also has `.etag` and `.version`.
 
-        It replaces what `context` has seen, and nothing else; without one it replaces nothing,
-        and in a table without a reconciler it becomes one more version.
+        In an eventual table, the write replaces only the siblings that `context` covers. Without a
+        context it replaces nothing, so a table without a reconciler gains a sibling.
 
-        In a strict table it replaces whatever is there. With `if_match`, the `.etag` of what you
-        have read or written, it replaces only that, and with `if_absent=True` nothing. Else it
-        raises `PreconditionFailed`.
+        In a strict table, the write replaces the current value. `if_match` requires the item to
+        have the given ETag, and `if_absent=True` requires that it does not exist. An unmet
+        condition raises `PreconditionFailed`.
 
         Options: `context`, `expires` ("30d", "never", a timedelta or a datetime), `content_type`,
         `if_match`, `if_absent`, `w`, `quorum`, `idempotency_key`.
@@ -65,11 +65,10 @@ class Table:
         return self._run(self._calls.put(key, value, **options))
 
     def delete(self, key: Key, **options: Unpack[MatchOptions]) -> Written:
-        """Deletes what `context` has seen, or without one what is there. Returns the context for
-        your next write. One that does not exist is no error.
+        """Deletes the siblings that `context` covers, or the current item if no context is given.
+        Returns the causal context for the next write. Deleting a missing item succeeds.
 
-        In a strict table, `if_match` deletes only the item with that `.etag`, and else raises
-        `PreconditionFailed`.
+        In a strict table, `if_match` raises `PreconditionFailed` unless the item has that ETag.
 
         Options: `context`, `if_match`, `w`, `quorum`, `idempotency_key`.
         """
@@ -83,23 +82,24 @@ class Table:
         fold: Fold | None = None,
         **options: Unpack[UpdateOptions],
     ) -> Any:
-        """Reads the value, has `change` make a new one of it, writes that and returns it.
-        `change` gets None if there is no item, and may be called more than once.
+        """Performs a read-modify-write and returns the new value.
 
-        If others did the same at the same moment, a table without a reconciler has several
-        versions. `fold` gets a list of their values and returns one; nothing is lost. Without it,
-        `Conflict` is raised. In a table with `lww`, changes that are made at the same moment can
-        replace one another: use `lww-map` or a table without a reconciler where each one counts.
+        `change` receives the current value, or None if the item does not exist, and returns the new
+        value. It may be called more than once.
 
-        The item goes on to end when it did, unless `expires` says another end.
+        In a table without a reconciler, concurrent updates create siblings. `fold` merges a list of
+        their values into one; without `fold`, siblings raise `Conflict`. In an `lww` table,
+        concurrent updates can overwrite each other. Use `lww-map` or a table without a reconciler
+        to avoid lost updates.
+
+        The item keeps its expiry time unless `expires` is given.
 
         Options: `expires`, `content_type`, `w`.
         """
         return self._run(self._calls.update(key, change, fold, **options))
 
     def operate(self, key: Key, operation: Any, **options: Unpack[OperateOptions]) -> Item:
-        """Applies an operation, such as `{"add": 1}`, to an item of a data type, and returns the
-        item as it is now.
+        """Applies a data type operation, such as `{"add": 1}`, and returns the updated item.
 
         Options: `expires`, `w`, `quorum`, `idempotency_key`.
         """
@@ -108,39 +108,41 @@ class Table:
     def list(
         self, partition_key: Part | None = None, **options: Unpack[ListOptions]
     ) -> Iterator[Entry]:
-        """The items of a partition key, in the order of their sort keys' bytes; without one all
-        items of the table, in no order that says anything.
+        """Iterates over the items of a partition key in bytewise sort key order. Without a
+        partition key, scans the whole table in unspecified order.
 
-        Options: `prefix`, `start` and `end` narrow the sort keys: those that begin with one, from
-        one on, and before one; `reverse`; `page`, how many items come with one request, up to
-        1,000.
+        Options: `prefix`, `start` (inclusive) and `end` (exclusive) restrict the sort keys,
+        `reverse` inverts the order, and `page` sets the items per request (up to 1,000).
         """
         pages = ListPages(self._delivery, self._name, partition_key, **options)
         while pages.more:
             yield from self._run(pages.next())
 
     def page(self, partition_key: Part | None = None, **options: Unpack[PageOptions]) -> Page:
-        """One page of the same list, for programs that show it page by page.
+        """Returns one page of the items that `list` would return.
 
-        Options: those that narrow the list, `size`, and `cursor`, the `.next` or `.previous` of
-        another page; everything else has to be the same.
+        Options: the bounds of `list`, `size` and `cursor`. The cursor is the `.next` or `.previous`
+        of a page that was fetched with otherwise identical arguments.
         """
         return self._run(page(self._delivery, self._name, partition_key, **options))
 
     def changes(self, cursor: str | None = None, *, wait: str | None = "30s") -> Iterator[Change]:
-        """The items that changed since `cursor`, each as it is now. Without a cursor it begins
-        when the first change is asked for; "start" is the oldest change that is kept.
+        """Iterates over the current state of the items that changed since `cursor`. The table must
+        have its change feed enabled.
 
-        It goes on for ever: `wait` is how long one request waits for a change, up to a minute.
-        With None it ends when nothing more is there. The table has to keep its changes.
+        Without a cursor, the feed starts when iteration starts. The cursor "start" selects the
+        oldest retained change.
+
+        `wait` is the long-poll duration, up to one minute. Iteration continues indefinitely unless
+        `wait` is None, in which case it stops once it has caught up.
         """
         pages = ChangePages(self._delivery, self._name, cursor, wait)
         while pages.more:
             yield from self._run(pages.next())
 
     def cursor(self) -> str:
-        """Where the table's changes stand now, for `changes`. To keep a copy in step, take it
-        first, then list the table, then follow the changes."""
+        """Returns the current position of the change feed. To synchronize a copy of the table, get
+        a cursor, scan the table, then pass the cursor to `changes`."""
         pages = ChangePages(self._delivery, self._name)
         self._run(pages.next())
         return pages.cursor or ""

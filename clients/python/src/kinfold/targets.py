@@ -1,4 +1,4 @@
-"""Where an endpoint is, and requests as they are written to it."""
+"""Connection parameters of endpoints, and HTTP request serialization."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from urllib.parse import quote, urlsplit
 
-from .endpoints import bearer, certificates
-from .messages import Attempts, Lost, Request
+from .endpoints import bearer, tls_context
+from .messages import Attempts, Request, TransportFailure
 
-PORTS = {"http": 80, "https": 443}
+DEFAULT_PORTS = {"http": 80, "https": 443}
 MAX_IDLE = 100
-"""How many connections to an endpoint are kept for later: as many as a busy service has threads."""
+"""Maximum idle connections per endpoint, about the thread count of a busy service."""
 MAX_IDLE_SECONDS = 30.0
-"""For how long they are kept: nodes and what is before them close them after a minute or so, and
-some only forget them. It is counted by the clock on the wall, which also goes on while a serverless
-function or a virtual machine is frozen."""
+"""Idle timeout of pooled connections. Nodes and proxies drop connections after about a minute,
+sometimes silently. Measured by the wall clock, which keeps advancing while a serverless function or
+virtual machine is suspended."""
 
 
 @dataclass(frozen=True)
@@ -25,14 +25,13 @@ class Target:
     port: int
     tls: ssl.SSLContext | None
     prefix: str
-    """What comes before every path."""
+    """The path prefix of every request."""
     head: str
-    """The headers that every request has."""
+    """Header lines common to all requests."""
 
     def message(self, request: Request, attempts: Attempts | None = None) -> bytes:
-        """A request as it is sent, each time anew. Its parts are percent-encoded, or were
-        checked."""
-        headers = "".join([f"{name}: {said}\r\n" for name, said in request.headers.items()])
+        """Serializes one attempt. The path must already be encoded and the headers validated."""
+        headers = "".join([f"{name}: {value}\r\n" for name, value in request.headers.items()])
         if attempts:
             headers += attempts.head()
         if request.body or request.method in ("PUT", "POST"):
@@ -42,9 +41,9 @@ class Target:
 
 
 def targets(endpoints: Sequence[str], key: str | None, ca: str | None) -> dict[str, Target]:
-    """Where these endpoints are, for one with this key, who believes this authority."""
-    authorization, context = bearer(key), certificates(endpoints, ca)
-    found = {}
+    """Builds the connection parameters of each endpoint, including authentication and TLS."""
+    authorization, context = bearer(key), tls_context(endpoints, ca)
+    by_endpoint = {}
     for endpoint in endpoints:
         url = urlsplit(endpoint)
         host = url.hostname or ""
@@ -53,21 +52,21 @@ def targets(endpoints: Sequence[str], key: str | None, ca: str | None) -> dict[s
         head = f"host: {f'[{host}]' if ':' in host else host}{port}\r\n"
         if authorization:
             head += f"authorization: {authorization}\r\n"
-        found[endpoint] = Target(
+        by_endpoint[endpoint] = Target(
             host=host,
-            port=url.port or PORTS[url.scheme],
+            port=url.port or DEFAULT_PORTS[url.scheme],
             tls=context if url.scheme == "https" else None,
             prefix=quote(url.path, safe="/%:@!$&'()*+,;=~"),
             head=head,
         )
-    return found
+    return by_endpoint
 
 
-def lost(error: BaseException, was_sent: bool) -> Lost:
-    """Why there is no answer."""
+def transport_failure(error: BaseException, was_sent: bool) -> TransportFailure:
+    """Converts an I/O error to a `TransportFailure`, adding hints for common TLS mistakes."""
     reason = str(error) or type(error).__name__
     if "CERTIFICATE_VERIFY_FAILED" in reason:
-        reason += "; `ca=` names the authority of your nodes' certificates"
+        reason += "; pass the cluster's CA certificate as `ca=`"
     elif "WRONG_VERSION_NUMBER" in reason or "RECORD_LAYER_FAILURE" in reason:
-        reason += "; does it speak http://?"
-    return Lost(reason, was_sent)
+        reason += "; the endpoint may not use TLS, try http://"
+    return TransportFailure(reason, was_sent)

@@ -1,8 +1,8 @@
-"""A node for the tests of an application: see docs/testing.md.
+"""A temporary node and pytest fixtures for application tests. See docs/clients.md.
 
-With `pytest_plugins = ["kinfold.testing"]` in `conftest.py`, a test that takes `kinfold_client` has
-an empty node. Needs the program `kinfold`: that of KINFOLD_BIN, that of the package
-`kinfold-server`, or the one on the PATH.
+Add `pytest_plugins = ["kinfold.testing"]` to `conftest.py`. The `kinfold_client` fixture then
+provides a client of an empty node. The kinfold binary comes from KINFOLD_BIN, the `kinfold-server`
+package or the PATH.
 """
 
 from __future__ import annotations
@@ -23,117 +23,120 @@ import pytest
 
 from .client import Client
 
-MEMORY = Path("/dev/shm")
-"""Files here are in memory."""
+TMPFS = Path("/dev/shm")
+"""An in-memory file system for the node's data."""
 
-END_PATIENCE = 10.0
-"""Seconds that a node may take to end."""
+SHUTDOWN_TIMEOUT = 10.0
+"""Seconds to wait for a graceful shutdown."""
 
-COPIES = ("n", "r", "w")
-"""The settings that count copies."""
+REPLICATION_SETTINGS = ("n", "r", "w")
+"""Table settings that depend on the number of nodes."""
 
 Tables = Mapping[str, Mapping[str, Any]]
 
 
 class Node:
-    """A node that runs until `stop()`, or until the program ends, with these tables; where none are
-    named, with those of `kinfold dev`."""
+    """A temporary node that runs until `stop()` or interpreter exit. `tables` defaults to the
+    tables of `kinfold dev`."""
 
     def __init__(self, tables: Tables | None = None, program: str | None = None) -> None:
         name = program or os.environ.get("KINFOLD_BIN") or "kinfold"
-        # Packages put their programs beside Python's, which need not be on the PATH.
-        folders = (sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath))
-        found = shutil.which(name, path=os.pathsep.join(folders))
-        if found is None:
+        # pip installs binaries next to the interpreter, which may not be on the PATH.
+        directories = (sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath))
+        binary = shutil.which(name, path=os.pathsep.join(directories))
+        if binary is None:
             raise FileNotFoundError(
-                f"there is no program {name}: "
-                "install kinfold-server, or say in KINFOLD_BIN where it is"
+                f"binary {name} not found: install kinfold-server or set KINFOLD_BIN"
             )
-        self._said = tempfile.TemporaryFile()  # noqa: SIM115
-        self._process = self._start(found, "--nodes", "1")
-        line = self._line()
+        self._log_file = tempfile.TemporaryFile()  # noqa: SIM115
+        self._process = self._start(binary, "--nodes", "1")
+        line = self._read_ready_line()
         if not line and b"--nodes" in self._log():
-            # An earlier release has three nodes, and takes longer.
-            self._end()
-            self._process = self._start(found)
-            line = self._line()
+            # Older releases lack --nodes and always start three nodes, which is slower.
+            self._terminate()
+            self._process = self._start(binary)
+            line = self._read_ready_line()
         if not line:
-            self._end()
-            with self._said:
-                said = self._log().decode(errors="replace")
-            raise RuntimeError(f"{found} does not start:\n{said}")
+            self._terminate()
+            with self._log_file:
+                log = self._log().decode(errors="replace")
+            raise RuntimeError(f"{binary} failed to start:\n{log}")
         self.endpoints: list[str] = [node["endpoint"] for node in json.loads(line)["nodes"]]
         self.client = Client(self.endpoints)
-        there = self.client.tables()
+        existing = self.client.tables()
         self._tables = (
-            there if tables is None else {name: self._fitting(tables[name]) for name in tables}
+            existing
+            if tables is None
+            else {name: self._adapt_settings(tables[name]) for name in tables}
         )
         if tables is not None:
-            for table in there:
+            for table in existing:
                 self.client.drop_table(table)
             self.reset()
 
     def reset(self) -> None:
-        """Makes all tables anew, and empty. What was made beside them goes."""
+        """Drops all tables and recreates the configured ones, empty."""
         with ThreadPoolExecutor() as threads:
             list(threads.map(self.client.drop_table, {*self.client.tables(), *self._tables}))
-            list(threads.map(self._make, self._tables))
+            list(threads.map(self._create_table, self._tables))
 
     def stop(self) -> None:
         self.client.close()
-        self._end()
-        self._said.close()
+        self._terminate()
+        self._log_file.close()
 
-    def _end(self) -> None:
-        """Ends the process."""
-        atexit.unregister(self._end)
+    def _terminate(self) -> None:
+        """Stops the node's process."""
+        atexit.unregister(self._terminate)
         with self._process:
-            # Told so, it removes its data.
+            # On SIGTERM the node removes its data directory.
             self._process.terminate()
             try:
-                self._process.wait(END_PATIENCE)
+                self._process.wait(SHUTDOWN_TIMEOUT)
             except subprocess.TimeoutExpired:
                 self._process.kill()
 
-    def _fitting(self, settings: Mapping[str, Any]) -> dict[str, Any]:
-        """The settings of a table; where there is one node, it has the only copy of each item."""
+    def _adapt_settings(self, settings: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the table settings, reduced to one replica if there is only one node."""
         if len(self.endpoints) > 1:
             return dict(settings)
-        return {name: said for name, said in settings.items() if name not in COPIES} | {"n": 1}
+        return {
+            name: value for name, value in settings.items() if name not in REPLICATION_SETTINGS
+        } | {"n": 1}
 
-    def _make(self, table: str) -> None:
+    def _create_table(self, table: str) -> None:
         self.client.make_table(table, **self._tables[table])
 
-    def _start(self, program: str, *more: str) -> subprocess.Popen[bytes]:
-        memory = {"TMPDIR": str(MEMORY)} if os.access(MEMORY, os.W_OK) else {}
-        atexit.register(self._end)
+    def _start(self, program: str, *arguments: str) -> subprocess.Popen[bytes]:
+        memory = {"TMPDIR": str(TMPFS)} if os.access(TMPFS, os.W_OK) else {}
+        atexit.register(self._terminate)
         return subprocess.Popen(
-            [program, "dev", *more, "--port-base", "0", "--json"],
+            [program, "dev", *arguments, "--port-base", "0", "--json"],
             env={**os.environ, **memory},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
-            stderr=self._said,
+            stderr=self._log_file,
         )
 
-    def _line(self) -> bytes:
-        """What it says when it is ready; nothing if it ends before."""
+    def _read_ready_line(self) -> bytes:
+        """Returns the line that the node prints when ready, or empty bytes if it exits first."""
         assert self._process.stdout
         return self._process.stdout.readline()
 
     def _log(self) -> bytes:
-        self._said.seek(0)
-        return self._said.read()
+        self._log_file.seek(0)
+        return self._log_file.read()
 
 
 @pytest.fixture(scope="session")
 def kinfold_tables() -> Tables | None:
-    """The tables of the tests: write a fixture of this name to have your own."""
+    """The tables to create. Override this fixture to define your own."""
     return None
 
 
 @pytest.fixture(scope="session")
 def kinfold_node(kinfold_tables: Tables | None) -> Iterator[Node]:
-    """One node for all tests of a process."""
+    """A node shared by all tests in the process."""
     node = Node(kinfold_tables)
     try:
         yield node
@@ -143,7 +146,7 @@ def kinfold_node(kinfold_tables: Tables | None) -> Iterator[Node]:
 
 @pytest.fixture
 def kinfold_client(kinfold_node: Node, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    """A client of that node, whose tables are empty. `Client()` of the application finds it."""
+    """A client of the test node, with empty tables. Also sets KINFOLD_ENDPOINT for `Client()`."""
     kinfold_node.reset()
     monkeypatch.setenv("KINFOLD_ENDPOINT", ",".join(kinfold_node.endpoints))
     with Client(kinfold_node.endpoints) as client:

@@ -1,4 +1,4 @@
-"""Spans and points in time, as nodes write them."""
+"""Wire formats of durations and timestamps."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ import re
 from datetime import datetime, timedelta
 
 Ends = str | timedelta | datetime
-"""When an item ends: "30d", "2027-01-31T12:00:00Z", "never", or the same as Python has it."""
+"""A TTL or expiry time: "30d", "2027-01-31T12:00:00Z", "never", a timedelta or a datetime."""
 
-LONGEST_WAIT = 60.0
-"""Nodes let nobody wait longer for a change."""
+MAX_WAIT = 60.0
+"""The server's maximum long-poll duration, in seconds."""
 
 _SECONDS = {"ms": 0.001, "s": 1.0, "sec": 1.0, "m": 60.0, "min": 60.0}
 
 
-def ends(expires: Ends | None) -> str | None:
-    """When an item ends, as a node reads it."""
+def format_expiry(expires: Ends | None) -> str | None:
+    """Formats a TTL or expiry time for the `expires` parameter. Passes None through."""
     if isinstance(expires, timedelta):
         return f"{int(expires / timedelta(milliseconds=1))}ms"
     if isinstance(expires, datetime):
@@ -25,20 +25,20 @@ def ends(expires: Ends | None) -> str | None:
             )
         return expires.isoformat()
     if expires is not None and not isinstance(expires, str):
-        raise TypeError(f'expires is {expires!r}: write it with a unit, like "30d" or "15min"')
+        raise TypeError(f'invalid expires {expires!r}: expected a duration with a unit, like "30d"')
     return expires
 
 
-def moment(text: str | None) -> datetime | None:
-    """A point in time that a node wrote (RFC 3339)."""
+def parse_timestamp(text: str | None) -> datetime | None:
+    """Parses an RFC 3339 timestamp. Returns None if `text` is missing or empty."""
     return datetime.fromisoformat(text.replace("Z", "+00:00")) if text else None
 
 
-def seconds(span: str) -> float:
-    """How long a wait like "30s" is at most."""
-    if not isinstance(span, str):
-        raise TypeError(f'wait is {span!r}: write it with its unit, like "30s"')
-    found = re.fullmatch(r"\s*([0-9.]+)\s*([a-z]+)\s*", span)
-    unit = _SECONDS.get(found[2]) if found else None
-    # What is not understood here is the node's to judge.
-    return min(float(found[1]) * unit, LONGEST_WAIT) if found and unit else LONGEST_WAIT
+def seconds(duration: str) -> float:
+    """Returns an upper bound in seconds for a long-poll duration such as "30s"."""
+    if not isinstance(duration, str):
+        raise TypeError(f'invalid wait {duration!r}: expected a duration with a unit, like "30s"')
+    match = re.fullmatch(r"\s*([0-9.]+)\s*([a-z]+)\s*", duration)
+    unit = _SECONDS.get(match[2]) if match else None
+    # Leave validation of other formats to the server.
+    return min(float(match[1]) * unit, MAX_WAIT) if match and unit else MAX_WAIT

@@ -1,7 +1,7 @@
-"""Transactions: several items of strict tables, read and written at one moment.
+"""Optimistic transactions on strict tables.
 
-A transaction reads what it needs, and keeps what it wants to write. Then all of it is sent at once,
-with what was read as the condition: if somebody changed that meanwhile, nothing is done.
+A transaction records its reads and buffers its writes. The commit sends the writes in one request,
+with the reads as preconditions, so nothing is applied if an item has changed since it was read.
 """
 
 from __future__ import annotations
@@ -10,28 +10,28 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
-from .batch import base64_of, value_in_json
-from .calls import TableCalls, fresh_key
+from .batch import to_base64, value_fields
+from .calls import TableCalls, new_idempotency_key
 from .delivery import Delivery
-from .errors import BY_CODE, PreconditionFailed, Refused, json_of, refusal
+from .errors import ERRORS_BY_CODE, PreconditionFailed, Refused, error_from_reply, json_body
 from .items import Item
 from .keys import Key, parts
-from .messages import Kind, Pause, Reply, Request, Steps, T
-from .times import Ends, ends
+from .messages import Pause, Reply, Request, RequestKind, Steps, T
+from .times import Ends, format_expiry
 from .values import JSON, to_json
 
 MAX_RUNS = 5
-"""How often the function of a transaction runs at most."""
-PAUSE = 0.1
-"""Seconds that it waits at most before it runs again, so that those that met go apart."""
-FAILED = 424
-"""The status of what was not done because of others."""
+"""Maximum number of times that a transaction function runs."""
+RETRY_BACKOFF = 0.1
+"""Maximum random backoff in seconds, multiplied by the attempt number, to spread out conflicts."""
+FAILED_DEPENDENCY = 424
+"""Status of a request that was aborted because another request in the transaction failed."""
 
-Place = tuple[str, bytes, bytes | None]
-"""Of an item: its table, its partition key and its sort key."""
+ItemId = tuple[str, bytes, bytes | None]
+"""An item's table, partition key and sort key."""
 
 
-def place_of(table: str, key: Key) -> Place:
+def to_item_id(table: str, key: Key) -> ItemId:
     return (table, *parts(key))
 
 
@@ -43,12 +43,12 @@ class AsyncRun(Protocol):
     def __call__(self, steps: Steps[T], /) -> Awaitable[T]: ...
 
 
-class Intent:
-    """What a transaction has read, and what it wants to write."""
+class TransactionBuffer:
+    """A transaction's read set and buffered writes."""
 
     def __init__(self) -> None:
-        self._read: dict[Place, Item] = {}
-        self._writes: dict[Place, tuple[str, dict[str, Any]]] = {}
+        self._reads: dict[ItemId, Item] = {}
+        self._writes: dict[ItemId, tuple[str, dict[str, Any]]] = {}
 
     def put(
         self,
@@ -60,68 +60,69 @@ class Intent:
         content_type: str | None = None,
         if_absent: bool = False,
     ) -> None:
-        """Writes a value when the transaction is done. With `if_absent=True` there must be no such
-        item; else `transact` raises `PreconditionFailed`."""
-        fields = value_in_json(value, content_type)
+        """Writes a value on commit. With `if_absent=True`, `transact` raises `PreconditionFailed`
+        if the item exists."""
+        fields = value_fields(value, content_type)
         if expires is not None:
-            fields["expires"] = ends(expires)
+            fields["expires"] = format_expiry(expires)
         if if_absent:
             fields["if_none_match"] = "*"
         self._write("put", table, key, fields)
 
     def delete(self, table: str, key: Key) -> None:
-        """Deletes an item when the transaction is done."""
+        """Deletes an item on commit."""
         self._write("delete", table, key, {})
 
     def operate(self, table: str, key: Key, operation: Any, *, expires: Ends | None = None) -> None:
-        """Applies an operation, such as `{"add": -1}`, to an item of a data type when the
-        transaction is done. If the item's state forbids it, nothing is, and `transact` raises
-        `OperationRefused`."""
+        """Applies a data type operation, such as `{"add": -1}`, on commit. If the item's state does
+        not allow it, the transaction aborts and `transact` raises `OperationRefused`."""
         fields = {"body": operation}
         if expires is not None:
-            fields["expires"] = ends(expires)
+            fields["expires"] = format_expiry(expires)
         self._write("operation", table, key, fields)
 
     def _write(self, verb: str, table: str, key: Key, fields: dict[str, Any]) -> None:
-        place = place_of(table, key)
-        if place in self._writes:
-            raise ValueError(f"{key!r} of {table!r} is written twice: write what both come to")
-        self._writes[place] = (verb, fields)
+        item_id = to_item_id(table, key)
+        if item_id in self._writes:
+            raise ValueError(f"cannot write {key!r} in {table!r} twice in one transaction")
+        self._writes[item_id] = (verb, fields)
 
-    def _seen(self, table: str, key: Key) -> Item | None:
-        """What was read before: it is still the same, or the transaction is not done."""
-        place = place_of(table, key)
-        if place in self._writes:
-            raise ValueError(f"{key!r} of {table!r} is read after it was written: keep the value")
-        return self._read.get(place)
+    def _cached_read(self, table: str, key: Key) -> Item | None:
+        """Returns an earlier read of the item, if any. The commit validates that read."""
+        item_id = to_item_id(table, key)
+        if item_id in self._writes:
+            raise ValueError(
+                f"cannot read {key!r} in {table!r} after it was written in this transaction"
+            )
+        return self._reads.get(item_id)
 
-    def _keep(self, table: str, key: Key, item: Item) -> Item:
+    def _record_read(self, table: str, key: Key, item: Item) -> Item:
         if item.exists and item.version is None:
-            detail = f"{table!r} is an eventual table: transactions are for strict ones"
+            detail = f"{table!r} is an eventual table: transactions require strict tables"
             raise Refused(400, "not_strict", detail, table)
-        self._read[place_of(table, key)] = item
+        self._reads[to_item_id(table, key)] = item
         return item
 
-    def _requests(self) -> list[tuple[Place, str, dict[str, Any]]]:
-        """All parts, with what must still be so."""
+    def _requests(self) -> list[tuple[ItemId, str, dict[str, Any]]]:
+        """Returns the commit's requests, with a precondition for each item that was read."""
         requests = []
-        for place in dict.fromkeys([*self._read, *self._writes]):
-            table, partition, sort = place
-            fields: dict[str, Any] = {"table": table, "partition_key_base64": base64_of(partition)}
+        for item_id in dict.fromkeys([*self._reads, *self._writes]):
+            table, partition, sort = item_id
+            fields: dict[str, Any] = {"table": table, "partition_key_base64": to_base64(partition)}
             if sort is not None:
-                fields["sort_key_base64"] = base64_of(sort)
-            item = self._read.get(place)
+                fields["sort_key_base64"] = to_base64(sort)
+            item = self._reads.get(item_id)
             if item and item.exists:
                 fields["if_match"] = item.etag
             elif item:
                 fields["if_none_match"] = "*"
-            verb, more = self._writes.get(place, ("check", {}))
-            requests.append((place, verb, fields | more))
+            verb, write_fields = self._writes.get(item_id, ("check", {}))
+            requests.append((item_id, verb, fields | write_fields))
         return requests
 
 
-class Transaction(Intent):
-    """What the function of `Client.transact` gets."""
+class Transaction(TransactionBuffer):
+    """The handle that `Client.transact` passes to the transaction function."""
 
     def __init__(self, run: Run, delivery: Delivery) -> None:
         super().__init__()
@@ -129,13 +130,15 @@ class Transaction(Intent):
         self._delivery = delivery
 
     def get(self, table: str, key: Key) -> Item:
-        """Reads an item. Its `value` is None if there is none."""
-        seen = self._seen(table, key)
-        return seen or self._keep(table, key, self._run(TableCalls(self._delivery, table).get(key)))
+        """Reads an item. If the item does not exist, its `value` is None."""
+        cached = self._cached_read(table, key)
+        return cached or self._record_read(
+            table, key, self._run(TableCalls(self._delivery, table).get(key))
+        )
 
 
-class AsyncTransaction(Intent):
-    """What the function of `AsyncClient.transact` gets."""
+class AsyncTransaction(TransactionBuffer):
+    """The handle that `AsyncClient.transact` passes to the transaction function."""
 
     def __init__(self, run: AsyncRun, delivery: Delivery) -> None:
         super().__init__()
@@ -144,49 +147,53 @@ class AsyncTransaction(Intent):
 
     async def get(self, table: str, key: Key) -> Item:
         """Reads an item: see `Transaction.get`."""
-        seen = self._seen(table, key)
-        if seen:
-            return seen
-        return self._keep(table, key, await self._run(TableCalls(self._delivery, table).get(key)))
+        cached = self._cached_read(table, key)
+        if cached:
+            return cached
+        return self._record_read(
+            table, key, await self._run(TableCalls(self._delivery, table).get(key))
+        )
 
 
 Work = Callable[[Transaction], T]
 AsyncWork = Callable[[AsyncTransaction], Awaitable[T]]
 
 
-def commit(delivery: Delivery, intent: Intent, runs: int) -> Steps[bool]:
-    """Does all of it. False if something has changed that was read, and the function may run again:
-    it ran so many times."""
-    requests = intent._requests()
+def commit(delivery: Delivery, buffer: TransactionBuffer, runs: int) -> Steps[bool]:
+    """Commits the transaction. Returns false after a conflict if the caller should retry. `runs` is
+    the number of attempts so far."""
+    requests = buffer._requests()
     if not requests:
         return True
     body = to_json({"requests": [{verb: fields} for _, verb, fields in requests]})
-    headers = {"content-type": JSON, "idempotency-key": fresh_key()}
-    request = Request("POST", "/v1/transaction", headers, body, kind=Kind.MANY, is_new=True)
+    headers = {"content-type": JSON, "idempotency-key": new_idempotency_key()}
+    request = Request(
+        "POST", "/v1/transaction", headers, body, kind=RequestKind.MANY, has_generated_key=True
+    )
     reply = yield from delivery.send(request)
     if reply.status == 200:
         return True
-    refused = _refused(reply, [place for place, _, _ in requests])
-    read = intent._read
-    may_pass = refused is None or (refused[1] in read and refused[0].status == 412)
-    if may_pass and runs < MAX_RUNS:
-        yield Pause(random.random() * PAUSE * runs)
+    error = _abort_cause(reply, [item_id for item_id, _, _ in requests])
+    reads = buffer._reads
+    is_retryable = error is None or (error[1] in reads and error[0].status == 412)
+    if is_retryable and runs < MAX_RUNS:
+        yield Pause(random.random() * RETRY_BACKOFF * runs)
         return False
-    raise refused[0] if refused else refusal(reply)
+    raise error[0] if error else error_from_reply(reply)
 
 
-def _refused(reply: Reply, places: list[Place]) -> tuple[Refused, Place] | None:
-    """What stood in the way; none if that may pass."""
-    said = json_of(reply)
-    if said.get("code") != "transaction_refused":
-        raise refusal(reply)
-    for place, answer in zip(places, said["answers"], strict=True):
-        status, code = answer["status"], answer.get("code", "")
-        if status < 400 or status in (FAILED, 404, 503):
+def _abort_cause(reply: Reply, item_ids: list[ItemId]) -> tuple[Refused, ItemId] | None:
+    """Returns the error and item that aborted the transaction, or None for a transient failure."""
+    body = json_body(reply)
+    if body.get("code") != "transaction_refused":
+        raise error_from_reply(reply)
+    for item_id, response in zip(item_ids, body["answers"], strict=True):
+        status, code = response["status"], response.get("code", "")
+        if status < 400 or status in (FAILED_DEPENDENCY, 404, 503):
             continue
-        kind, _ = BY_CODE.get(code, (Refused, False))
-        refused = kind(status, code, answer.get("detail", ""), place[0])
-        if isinstance(refused, PreconditionFailed):
-            refused.etag, refused.version = answer.get("etag", ""), answer.get("version")
-        return refused, place
+        kind, _ = ERRORS_BY_CODE.get(code, (Refused, False))
+        error = kind(status, code, response.get("detail", ""), item_id[0])
+        if isinstance(error, PreconditionFailed):
+            error.etag, error.version = response.get("etag", ""), response.get("version")
+        return error, item_id
     return None

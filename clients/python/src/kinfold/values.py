@@ -1,4 +1,4 @@
-"""Values: Python on one side, bytes and their content type on the other."""
+"""Conversion between Python values and bytes with a content type."""
 
 from __future__ import annotations
 
@@ -12,33 +12,32 @@ from typing import Any
 
 JSON = "application/json"
 DECIMAL = "numbers=decimal"
-"""Says in the type of JSON that its numbers are to be read as `Decimal`. Others pass over it."""
+"""Content type parameter that makes this client decode numbers as `Decimal`. Others ignore it."""
 TEXT = "text/plain; charset=utf-8"
 BYTES = "application/octet-stream"
-# What `curl -d` says of whatever it sends.
+# The default content type of `curl -d`.
 FORM = "application/x-www-form-urlencoded"
 
 
-def _essence(content_type: str) -> str:
+def _media_type(content_type: str) -> str:
     return content_type.partition(";")[0].strip().lower()
 
 
 def is_json(content_type: str) -> bool:
-    essence = _essence(content_type)
-    return essence == JSON or essence.endswith("+json")
+    media_type = _media_type(content_type)
+    return media_type == JSON or media_type.endswith("+json")
 
 
 def encode(value: object, content_type: str | None = None) -> tuple[bytes, str]:
-    """The bytes of a value, and their type. Text and bytes are taken as they are, and anything
-    else becomes JSON."""
+    """Returns a value's bytes and content type. Anything but strings and bytes becomes JSON."""
     if isinstance(value, str):
         return utf8(value), content_type or TEXT
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), content_type or BYTES
     if content_type and not is_json(content_type):
         raise TypeError(
-            f"a {type(value).__name__} can only be written as JSON, not as {content_type}: pass "
-            "str or bytes"
+            f"cannot encode a {type(value).__name__} as {content_type}: use a JSON content type,"
+            " or pass str or bytes"
         )
     text, has_decimals = _dump(value)
     content_type = content_type or JSON
@@ -48,12 +47,12 @@ def encode(value: object, content_type: str | None = None) -> tuple[bytes, str]:
 
 
 def decode(body: bytes, content_type: str) -> Any:
-    """What a value is in Python: JSON as it is, also when `curl -d` wrote it, text as `str`,
-    anything else as bytes. So are bytes that are not what their type says."""
+    """Decodes JSON (including bodies sent by `curl -d`) and text. Returns the raw bytes for other
+    content types and for bodies that fail to decode."""
     try:
-        if is_json(content_type) or _essence(content_type) == FORM:
+        if is_json(content_type) or _media_type(content_type) == FORM:
             return from_json(body, DECIMAL in content_type)
-        if _essence(content_type).startswith("text/"):
+        if _media_type(content_type).startswith("text/"):
             return body.decode()
     except ValueError:
         pass
@@ -61,23 +60,23 @@ def decode(body: bytes, content_type: str) -> Any:
 
 
 def from_json(text: bytes, has_decimals: bool = False) -> Any:
-    """What JSON says. With a whole number too long for an `int` (Python takes 4,300 digits), all
-    whole numbers in it are `Decimal`; if it has decimals, so are all others."""
-    more: dict[str, Any] = {"parse_float": Decimal} if has_decimals else {}
+    """Parses JSON. With `has_decimals`, non-integers become `Decimal`. If any integer exceeds
+    Python's 4,300-digit limit, all integers become `Decimal`."""
+    options: dict[str, Any] = {"parse_float": Decimal} if has_decimals else {}
     try:
-        return json.loads(text, **more)
+        return json.loads(text, **options)
     except json.JSONDecodeError:
         raise
     except ValueError:
-        return json.loads(text, parse_int=Decimal, **more)
+        return json.loads(text, parse_int=Decimal, **options)
 
 
 def with_floats(value: Any) -> Any:
-    """The same with a `float` for each `Decimal`, but for those that are too long whole numbers."""
+    """Recursively converts each `Decimal` to `float`, except for very long integers."""
     if isinstance(value, dict):
-        return {name: with_floats(one) for name, one in value.items()}
+        return {name: with_floats(element) for name, element in value.items()}
     if isinstance(value, list):
-        return [with_floats(one) for one in value]
+        return [with_floats(element) for element in value]
     if isinstance(value, Decimal) and (value.as_tuple().exponent or value.adjusted() < 4_000):
         return float(value)
     return value
@@ -91,51 +90,55 @@ def utf8(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise ValueError(f"{text!r} is no Unicode text: it has half a surrogate pair") from error
+        raise ValueError(f"invalid Unicode in {text!r}: unpaired surrogate") from error
 
 
-_MARK = secrets.token_hex(16)
-"""Stands before the digits of a `Decimal` until they are written: `json` takes no other numbers."""
+_DECIMAL_MARKER = secrets.token_hex(16)
+"""Marks strings that hold a `Decimal`, to be unquoted later. `json` cannot emit raw numbers."""
 
 
 def _dump(value: object) -> tuple[bytes, bool]:
-    """The JSON of a value, and whether it has a `Decimal`."""
+    """Returns the value as JSON, and whether it contains a `Decimal`."""
     has_decimals = False
 
-    def other(value: object) -> object:
+    def encode_decimal(value: object) -> object:
         nonlocal has_decimals
         if not isinstance(value, Decimal):
-            return _refuse(value)
+            return _raise_unserializable(value)
         if not value.is_finite():
-            raise ValueError(f"JSON has no {value}")
+            raise ValueError(f"JSON cannot represent {value}")
         has_decimals = True
         digits = str(value)
-        # Else it would be read as an `int`.
-        return _MARK + (digits if set(digits) & set(".E") else f"{digits}E0")
+        # Add an exponent so that an integral `Decimal` is not decoded as `int`.
+        return _DECIMAL_MARKER + (digits if set(digits) & set(".E") else f"{digits}E0")
 
     try:
         text = json.dumps(
-            value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=other
+            value,
+            ensure_ascii=False,
+            allow_nan=False,
+            separators=(",", ":"),
+            default=encode_decimal,
         )
     except RecursionError as error:
-        raise ValueError("the value is nested too deep for JSON, or holds itself") from error
+        raise ValueError("the value is nested too deeply for JSON or is circular") from error
     if has_decimals:
-        text = re.sub(f'"{_MARK}([^"]*)"', r"\1", text)
+        text = re.sub(f'"{_DECIMAL_MARKER}([^"]*)"', r"\1", text)
     return utf8(text), has_decimals
 
 
-def _refuse(value: object) -> object:
+def _raise_unserializable(value: object) -> object:
     kind = type(value).__name__
     if isinstance(value, (date, datetime, time)):
-        hint = "write it as text, with .isoformat()"
+        hint = "convert it with .isoformat()"
     elif isinstance(value, (set, frozenset)):
-        hint = "write it as a list, with sorted(…)"
+        hint = "convert it to a list with sorted(…)"
     elif isinstance(value, Coroutine):
-        hint = "`await` it first; update() takes plain functions"
+        hint = "`await` it first; update() requires synchronous functions"
     elif hasattr(value, "versions"):
         hint = "write its `.value`"
     elif isinstance(value, bytes):
-        hint = "write it as text, or a value of bytes alone"
+        hint = "encode it as a string, or store the bytes as the whole value"
     else:
-        hint = "make it text, a number, a list or a dict"
-    raise TypeError(f"JSON has no {kind}, and the value holds {value!r}: {hint}")
+        hint = "convert it to a string, number, list or dict"
+    raise TypeError(f"{kind} is not JSON serializable ({value!r}): {hint}")

@@ -1,13 +1,13 @@
-"""`kinfold import`, `kinfold export`, and backups of tables of this API."""
+"""Tests `kinfold import`, `kinfold export` and backups of DynamoDB tables."""
 
 import gzip
 import json
 import subprocess
 
 import pytest
-from cluster import PROGRAM
+from cluster import BINARY
 
-from world import fill, http, index, item, kinfold, make, pages, until
+from helpers import create_table, http, index, item, kinfold, put_items, read_all_pages, wait_until
 
 ALL_TYPES = {
     "n": {"N": "1234567890123456789012345678.9012345678"},
@@ -18,19 +18,23 @@ ALL_TYPES = {
 
 @pytest.fixture
 def run(cluster, tmp_path):
-    def run(*arguments, **more):
-        return kinfold(*arguments, "--endpoint", cluster.endpoints[0], cwd=tmp_path, **more)
+    def run(*arguments, **options):
+        return kinfold(*arguments, "--endpoint", cluster.endpoints[0], cwd=tmp_path, **options)
 
     return run
 
 
-def everything(db, table, **more):
-    return sorted(pages(db.scan, TableName=table, **more), key=lambda it: str(it["pk"]))
+def scan_sorted(db, table, **options):
+    return sorted(
+        read_all_pages(db.scan, TableName=table, **options), key=lambda entry: str(entry["pk"])
+    )
 
 
-def test_an_export_and_a_backup_give_the_same_table_back(db, run, tmp_path):
-    table = make(db, types={"pk": "N", "g": "B"}, GlobalSecondaryIndexes=[index("by_g", "g")])
-    fill(db, table, [item(pk=n, g=b"g", text="x" * 30_000) | ALL_TYPES for n in range(60)])
+def test_export_and_backup_round_trip(db, run, tmp_path):
+    table = create_table(
+        db, types={"pk": "N", "g": "B"}, GlobalSecondaryIndexes=[index("by_g", "g")]
+    )
+    put_items(db, table, [item(pk=n, g=b"g", text="x" * 30_000) | ALL_TYPES for n in range(60)])
     run("export", table, "out")
     assert "exists" in run("export", table, "out", fails=True)
     first = json.loads(
@@ -41,10 +45,10 @@ def test_an_export_and_a_backup_give_the_same_table_back(db, run, tmp_path):
     run("import", "imported", "out")
     run("backup", "all.backup", "--table", table)
     run("restore", "all.backup", "--table", table, "--as", "restored")
-    expected = everything(db, table)
+    expected = scan_sorted(db, table)
     for copy in ("imported", "restored"):
-        assert everything(db, copy) == expected
-        until(lambda copy=copy: everything(db, copy, IndexName="by_g") == expected)
+        assert scan_sorted(db, copy) == expected
+        wait_until(lambda copy=copy: scan_sorted(db, copy, IndexName="by_g") == expected)
 
 
 @pytest.mark.parametrize(
@@ -57,11 +61,11 @@ def test_an_export_and_a_backup_give_the_same_table_back(db, run, tmp_path):
         gzip.compress('name,pk\n"Zoë, jr",1.0\n,2'.encode()),
     ],
 )
-def test_a_table_as_people_save_it(db, run, tmp_path, saved):
-    table = make(db, types={"pk": "N"})
+def test_import_accepts_common_csv_dialects(db, run, tmp_path, saved):
+    table = create_table(db, types={"pk": "N"})
     (tmp_path / "in.csv").write_bytes(saved)
     run("import", table, "in.csv")
-    assert everything(db, table) == [item(pk=1, name="Zoë, jr"), item(pk=2)]
+    assert scan_sorted(db, table) == [item(pk=1, name="Zoë, jr"), item(pk=2)]
     run("export", table, "out.csv")
     assert sorted((tmp_path / "out.csv").read_text().splitlines()) == [
         '"Zoë, jr",1',
@@ -70,30 +74,34 @@ def test_a_table_as_people_save_it(db, run, tmp_path, saved):
     ]
 
 
-def test_a_wrong_line_is_named_and_nothing_is_written(db, run, tmp_path):
-    table = make(db)
-    for last, why in [('{"other":1}', 'lacks the key "pk"'), ("{", "one whole JSON object")]:
+def test_invalid_line_is_reported_and_nothing_is_written(db, run, tmp_path):
+    table = create_table(db)
+    for last, reason in [('{"other":1}', 'lacks the key "pk"'), ("{", "one whole JSON object")]:
         (tmp_path / "in.ndjson").write_text('{"pk":"a"}\n' * 2_000 + last)
-        told = run("import", table, "in.ndjson", fails=True)
-        assert "in.ndjson, line 2001" in told and why in told
-    assert everything(db, table) == []
+        stderr = run("import", table, "in.ndjson", fails=True)
+        assert "in.ndjson, line 2001" in stderr and reason in stderr
+    assert scan_sorted(db, table) == []
 
 
 @pytest.mark.parametrize("settings", [("--consistency", "strict"), ()])
-def test_tables_of_the_own_api_and_a_break(cluster, run, tmp_path, settings):
+def test_native_table_import_resumes_after_interruption(cluster, run, tmp_path, settings):
     table, copy = f"own{len(settings)}", f"copy{len(settings)}"
     lines = [f'{{"id":{n},"n":1.10000000000000000001}}' for n in range(4_000)]
     (tmp_path / "in.ndjson").write_text("\n".join(lines))
     for name in (table, copy):
         run("table", "set", name, *settings)
     command = ["import", table, "in.ndjson", "--partition-key", "id", "--json"]
-    note = tmp_path / f"{table}.import"
+    checkpoint = tmp_path / f"{table}.import"
     with subprocess.Popen(
-        [PROGRAM, *command, "--endpoint", cluster.endpoints[0]], cwd=tmp_path
+        [BINARY, *command, "--endpoint", cluster.endpoints[0]], cwd=tmp_path
     ) as first:
-        until(lambda: note.exists() and json.loads(note.read_text())["reached"]["items"] > 0)
+        wait_until(
+            lambda: (
+                checkpoint.exists() and json.loads(checkpoint.read_text())["reached"]["items"] > 0
+            )
+        )
         first.kill()
-    assert json.loads(run(*command))["before"] > 0 and not note.exists()
+    assert json.loads(run(*command))["before"] > 0 and not checkpoint.exists()
     run("export", table, "out.ndjson", "--partition-key", "id")
     assert sorted((tmp_path / "out.ndjson").read_text().split()) == sorted(lines)
     http(f"{cluster.endpoints[0]}/v1/tables/{table}/items/%FF", b"\xfe", "PUT")

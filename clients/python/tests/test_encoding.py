@@ -1,4 +1,4 @@
-"""How keys, values, times, endpoints and batches are written."""
+"""Tests the encoding and validation of keys, values, times, endpoints and batches."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kinfold import AsyncClient, Client, Item, Put, Refused, Unavailable
-from kinfold.batch import written
-from kinfold.endpoints import bearer, certificates, endpoints
-from kinfold.errors import json_of
-from kinfold.items import shown
+from kinfold.batch import encode_request
+from kinfold.endpoints import bearer, endpoints, tls_context
+from kinfold.errors import json_body
+from kinfold.items import item_fields
 from kinfold.keys import item_path, parts, with_query
 from kinfold.messages import Reply, Request
 from kinfold.targets import targets
-from kinfold.times import LONGEST_WAIT, ends, moment, seconds
+from kinfold.times import MAX_WAIT, format_expiry, parse_timestamp, seconds
 from kinfold.values import decode, encode, is_json
 
 JSONS = st.recursive(
@@ -40,7 +40,7 @@ def sent_path(path: str) -> str:
 
 
 @given(st.binary(), st.binary())
-def test_any_key_arrives_as_it_is(partition: bytes, sort: bytes) -> None:
+def test_arbitrary_keys_round_trip_through_path(partition: bytes, sort: bytes) -> None:
     path = item_path("t", (partition, sort))
     sent = sent_path(path)
     assert [unquote_to_bytes(part) for part in sent.split("/")[5:]] == [partition, sort]
@@ -48,33 +48,33 @@ def test_any_key_arrives_as_it_is(partition: bytes, sort: bytes) -> None:
     assert "+" not in sent
 
 
-def test_keys_of_dots_are_no_way_up() -> None:
+def test_dot_segments_are_escaped() -> None:
     assert sent_path(item_path("t", "..")) == "/v1/tables/t/items/%2E%2E"
 
 
 @pytest.mark.parametrize("key", [1, None, ("a",), ("a", "b", "c"), ("a", 1), ["a", "b"]])
-def test_what_is_no_key_is_refused(key: Any) -> None:
-    with pytest.raises(TypeError, match="is no key"):
+def test_invalid_key_is_rejected(key: Any) -> None:
+    with pytest.raises(TypeError, match="invalid key"):
         parts(key)
 
 
-def test_a_query_has_what_is_said() -> None:
+def test_query_omits_unset_parameters() -> None:
     path = with_query("/p", w=3, expires=None, prefix=b"a b+\xff", start="ü")
     assert path == "/p?w=3&prefix=a%20b%2B%FF&start=%C3%BC"
 
 
 @given(JSONS | TEXTS | st.binary())
-def test_values_come_back(value: Any) -> None:
+def test_values_round_trip(value: Any) -> None:
     assert decode(*encode(value)) == value
 
 
 @given(JSONS | TEXTS | st.binary(), st.sampled_from([None, "text/html", "application/x-thing"]))
-def test_values_of_batches_are_those_of_puts(value: Any, content_type: str | None) -> None:
+def test_batch_and_put_encode_values_identically(value: Any, content_type: str | None) -> None:
     if content_type and not isinstance(value, (str, bytes)):
         return
-    put = json.loads(written(Put("t", "a", value, content_type=content_type)))["put"]
-    # Lists and the answers of batches write values in the same way.
-    assert shown(put)["versions"] == [decode(*encode(value, content_type))]
+    put = json.loads(encode_request(Put("t", "a", value, content_type=content_type)))["put"]
+    # Scan and batch responses use the same value encoding as batch requests.
+    assert item_fields(put)["versions"] == [decode(*encode(value, content_type))]
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_values_of_batches_are_those_of_puts(value: Any, content_type: str | Non
         ('{"a":1}', "application/x-www-form-urlencoded", {"a": 1}),
     ],
 )
-def test_the_type_says_what_a_value_is(value: Any, content_type: str, expected: Any) -> None:
+def test_content_type_determines_decoding(value: Any, content_type: str, expected: Any) -> None:
     assert decode(*encode(value, content_type)) == expected
 
 
@@ -99,11 +99,11 @@ def test_the_type_says_what_a_value_is(value: Any, content_type: str, expected: 
         ([date.today()], "isoformat"),
         ({"tags": {"red"}}, "sorted"),
         ([b"\0"], "bytes"),
-        (object(), "make it text"),
+        (object(), "convert it to a string"),
         (Item(versions=[1]), r"\.value"),
     ],
 )
-def test_what_json_has_not_is_named_with_a_way_out(value: Any, hint: str) -> None:
+def test_unserializable_value_error_includes_hint(value: Any, hint: str) -> None:
     with pytest.raises(TypeError, match=hint):
         encode(value)
 
@@ -111,15 +111,15 @@ def test_what_json_has_not_is_named_with_a_way_out(value: Any, hint: str) -> Non
 @pytest.mark.parametrize(
     "text", ["19.90", "0.10", "100", "-0", "1E+3", "12345678901234567890.123456789"]
 )
-def test_decimals_come_back_digit_for_digit(text: str) -> None:
+def test_decimals_round_trip_exactly(text: str) -> None:
     price = Decimal(text)
     body, content_type = encode({"price": price, "count": 2, "of": [0.5]})
-    found = decode(body, content_type)
-    assert str(found["price"]) == text
-    assert isinstance(found["price"], Decimal)
-    assert (found["count"], type(found["count"])) == (2, int)
-    # In a list, too, and others are left as they are.
-    put = json.loads(written(Put("t", "a", {"price": price})))["put"]
+    result = decode(body, content_type)
+    assert str(result["price"]) == text
+    assert isinstance(result["price"], Decimal)
+    assert (result["count"], type(result["count"])) == (2, int)
+    # Decimals also survive in a scan response, without affecting other items' floats.
+    put = json.loads(encode_request(Put("t", "a", {"price": price})))["put"]
     assert put["content_type"] == content_type
     other = b'{"content_type": "application/json", "value": 0.5}'
     page = b'{"items": [{"content_type": "%b", "value": %b}, %b]}' % (
@@ -127,12 +127,12 @@ def test_decimals_come_back_digit_for_digit(text: str) -> None:
         body,
         other,
     )
-    mine, others = json_of(Reply(200, {}, page))["items"]
-    assert str(mine["value"]["price"]) == text
-    assert isinstance(others["value"], float)
+    decimal_item, float_item = json_body(Reply(200, {}, page))["items"]
+    assert str(decimal_item["value"]["price"]) == text
+    assert isinstance(float_item["value"], float)
 
 
-def test_json_is_not_written_as_something_else() -> None:
+def test_json_value_requires_json_content_type() -> None:
     with pytest.raises(TypeError, match="text/plain"):
         encode([1], "text/plain")
     assert not is_json("text/json-like")
@@ -148,33 +148,33 @@ def test_json_is_not_written_as_something_else() -> None:
         (datetime(2027, 1, 31, 12, tzinfo=timezone.utc), "2027-01-31T12:00:00+00:00"),
     ],
 )
-def test_ends_are_written_as_nodes_read_them(expires: Any, text: str | None) -> None:
-    assert ends(expires) == text
+def test_expiry_matches_wire_format(expires: Any, text: str | None) -> None:
+    assert format_expiry(expires) == text
 
 
-def test_ends_that_could_mean_something_else_are_refused() -> None:
+def test_ambiguous_expiry_is_rejected() -> None:
     with pytest.raises(ValueError, match="time zone"):
-        ends(datetime(2027, 1, 31))
+        format_expiry(datetime(2027, 1, 31))
     with pytest.raises(TypeError, match="unit"):
-        ends(30)  # type: ignore[arg-type]
+        format_expiry(30)  # type: ignore[arg-type]
 
 
-def test_moments_are_read() -> None:
-    read = moment("2026-12-22T18:31:46.714950Z")
+def test_timestamps_are_parsed() -> None:
+    read = parse_timestamp("2026-12-22T18:31:46.714950Z")
     assert read == datetime(2026, 12, 22, 18, 31, 46, 714950, timezone.utc)
-    assert moment(None) is None
+    assert parse_timestamp(None) is None
 
 
 @pytest.mark.parametrize(
-    ("span", "expected"),
-    [("30s", 30), ("500ms", 0.5), ("1min", 60), ("5min", LONGEST_WAIT), ("soon", LONGEST_WAIT)],
+    ("duration", "expected"),
+    [("30s", 30), ("500ms", 0.5), ("1min", 60), ("5min", MAX_WAIT), ("soon", MAX_WAIT)],
 )
-def test_a_wait_is_waited_for(span: str, expected: float) -> None:
-    assert seconds(span) == expected
+def test_long_poll_duration_is_parsed_and_capped(duration: str, expected: float) -> None:
+    assert seconds(duration) == expected
 
 
 @pytest.mark.parametrize(
-    ("said", "expected"),
+    ("configured", "expected"),
     [
         ("http://a:1, http://b:2/", ["http://a:1", "http://b:2"]),
         (["http://a:1", "http://a:1"], ["http://a:1"]),
@@ -183,32 +183,33 @@ def test_a_wait_is_waited_for(span: str, expected: float) -> None:
         ("http://[::1]:8101", ["http://[::1]:8101"]),
     ],
 )
-def test_endpoints_are_read(said: Any, expected: list[str]) -> None:
-    assert list(endpoints(said)) == expected
+def test_endpoints_are_normalized(configured: Any, expected: list[str]) -> None:
+    assert list(endpoints(configured)) == expected
 
 
 @pytest.mark.parametrize(
-    "said", ["", "http://", "ftp://a:1", "a", "http://a:x", "http://a b:1", "http://u@a:1", []]
+    "configured",
+    ["", "http://", "ftp://a:1", "a", "http://a:x", "http://a b:1", "http://u@a:1", []],
 )
-def test_what_is_no_endpoint_is_refused(said: Any) -> None:
+def test_invalid_endpoint_is_rejected(configured: Any) -> None:
     with pytest.raises(ValueError, match=r"http://127\.0\.0\.1:8101"):
-        endpoints(said)
+        endpoints(configured)
 
 
-def test_a_request_says_whom_it_is_for() -> None:
+def test_request_has_host_and_authorization_headers() -> None:
     urls = ["http://a:1/store", "https://b.example", "http://[::1]:8101", "http://büro.example:1"]
-    found = targets(urls, "kf_1_2", None).values()
-    heads = [target.message(Request("PUT", "/v1", body=b"v")) for target in found]
-    assert heads[0] == (
+    result = targets(urls, "kf_1_2", None).values()
+    messages = [target.message(Request("PUT", "/v1", body=b"v")) for target in result]
+    assert messages[0] == (
         b"PUT /store/v1 HTTP/1.1\r\nhost: a:1\r\nauthorization: Bearer kf_1_2\r\n"
         b"content-length: 1\r\n\r\nv"
     )
-    hosts = [head.split(b"\r\n")[1] for head in heads[1:]]
+    hosts = [message.split(b"\r\n")[1] for message in messages[1:]]
     assert hosts == [b"host: b.example", b"host: [::1]:8101", b"host: xn--bro-hoa.example:1"]
-    assert [(target.host, target.port) for target in found][1] == ("b.example", 443)
+    assert [(target.host, target.port) for target in result][1] == ("b.example", 443)
 
 
-def test_the_environment_says_what_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_default_to_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("KINFOLD_ENDPOINT", raising=False)
     monkeypatch.delenv("KINFOLD_KEY", raising=False)
     assert endpoints(None) == ("http://127.0.0.1:8101",)
@@ -219,37 +220,37 @@ def test_the_environment_says_what_is_left_out(monkeypatch: pytest.MonkeyPatch) 
     assert endpoints(None) == ("http://a:1", "http://b:2")
     assert bearer(None) == "Bearer kf_1_2"
     with pytest.raises(ValueError, match="nowhere"):
-        certificates(["https://a:1"], None)
+        tls_context(["https://a:1"], None)
 
 
-def test_what_is_no_key_of_a_cluster_is_refused_and_not_shown() -> None:
+def test_invalid_access_key_is_rejected_without_leaking_it() -> None:
     with pytest.raises(ValueError, match="kf_ID_SECRET") as error:
         Client(key="secret")
     assert "secret" not in str(error.value)
 
 
-def test_without_an_authority_those_of_the_system_are_believed() -> None:
-    found = certificates(["https://a:1"], None)
-    assert isinstance(found, ssl.SSLContext)
-    assert found.verify_mode == ssl.CERT_REQUIRED
-    assert found.check_hostname
+def test_tls_defaults_to_system_cas() -> None:
+    result = tls_context(["https://a:1"], None)
+    assert isinstance(result, ssl.SSLContext)
+    assert result.verify_mode == ssl.CERT_REQUIRED
+    assert result.check_hostname
 
 
 @pytest.mark.parametrize("timeout", [0, -1.0, None, "3s"])
 def test_a_timeout_is_a_number_of_seconds(timeout: Any) -> None:
-    with pytest.raises(ValueError, match="seconds over 0"):
+    with pytest.raises(ValueError, match="positive number of seconds"):
         Client(timeout=timeout)
 
 
 @pytest.mark.parametrize(
-    ("slip", "hint"),
+    ("invalid_call", "hint"),
     [
         (lambda table: table.put("a", 1, context=5), "what put"),
-        (lambda table: table.put("a", 1, idempotency_key=5), "it is text"),
-        (lambda table: table.put("a", "\ud800"), "no Unicode"),
-        (lambda table: table.get("\ud800"), "no Unicode"),
+        (lambda table: table.put("a", 1, idempotency_key=5), "must be a string"),
+        (lambda table: table.put("a", "\ud800"), "invalid Unicode"),
+        (lambda table: table.get("\ud800"), "invalid Unicode"),
         (lambda table: table.put("a", float("nan")), "JSON"),
-        (lambda table: table.put("a", Decimal("NaN")), "JSON has no NaN"),
+        (lambda table: table.put("a", Decimal("NaN")), "JSON cannot represent NaN"),
         (lambda table: table.update("a", {"b": 1}), "put"),
         (lambda table: table.update("a", max, fold=1), "function"),
         (lambda table: next(table.changes(5)), "cursor"),
@@ -259,38 +260,38 @@ def test_a_timeout_is_a_number_of_seconds(timeout: Any) -> None:
         (lambda _: Client().batch(Put("t", "a", 1)), "list of requests"),
     ],
 )
-def test_a_slip_gets_a_sentence(slip: Any, hint: str) -> None:
+def test_invalid_argument_error_includes_hint(invalid_call: Any, hint: str) -> None:
     with Client() as client, pytest.raises((TypeError, ValueError), match=hint):
-        slip(client.table("t"))
+        invalid_call(client.table("t"))
 
 
 def test_both_clients_have_the_same_calls() -> None:
     def calls(client: Client | AsyncClient) -> dict[str, list[str]]:
-        things = [client, client.table("t"), client.cart("t"), client.counter("t")]
-        things += [client.set("t"), client.map("t")]
+        handles = [client, client.table("t"), client.cart("t"), client.counter("t")]
+        handles += [client.set("t"), client.map("t")]
         return {
-            type(thing).__name__.removeprefix("Async"): [
-                name for name in dir(thing) if not name.startswith("_")
+            type(handle).__name__.removeprefix("Async"): [
+                name for name in dir(handle) if not name.startswith("_")
             ]
-            for thing in things
+            for handle in handles
         }
 
     assert calls(Client()) == calls(AsyncClient())
 
 
-def test_the_package_says_that_it_is_typed() -> None:
+def test_package_includes_py_typed_marker() -> None:
     import kinfold
 
     assert (Path(kinfold.__file__).parent / "py.typed").is_file()
 
 
 @pytest.mark.parametrize("error", [Refused(404, "no", "why", "t", True), Unavailable("why", True)])
-def test_errors_pass_between_processes(error: Refused | Unavailable) -> None:
+def test_errors_can_be_pickled(error: Refused | Unavailable) -> None:
     copy = pickle.loads(pickle.dumps(error))
     assert (str(copy), copy.may_be_stored) == (str(error), True)
 
 
-def test_what_no_header_can_carry_is_refused() -> None:
+def test_invalid_header_value_is_rejected() -> None:
     endpoint = f"http://127.0.0.1:{free_ports(1)[0]}"
     with Client(endpoint) as client, pytest.raises(ValueError, match="idempotency-key"):
         client.table("t").put("a", 1, idempotency_key="a\nb")

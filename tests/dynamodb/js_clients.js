@@ -1,4 +1,4 @@
-// The SDK for JavaScript, dynamoose and dynamodb-admin, at the node that AWS_ENDPOINT_URL_DYNAMODB names.
+// Tests the JavaScript SDK, dynamoose and dynamodb-admin against AWS_ENDPOINT_URL_DYNAMODB.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { DynamoDB, paginateScan } from "@aws-sdk/client-dynamodb";
