@@ -1,74 +1,74 @@
-// A note that several windows edit. Each saves its whole text with the context of the version that it changed,
-// and the nodes keep everybody's changes. `serve.mjs` says how to start it.
+// A collaborative text editor. Each window saves its full text with the causal context of the
+// version it edited, and the `text` reconciler merges concurrent edits. See `serve.mjs` to run it.
 
 import { Client } from "./client.js";
 import nodes from "./nodes.js";
 
 const area = document.querySelector("textarea");
-const cut = document.querySelector("input");
+const offline = document.querySelector("input");
 const status = document.querySelector("[role=status]");
 const name = new URLSearchParams(location.search).get("note") ?? "first";
 const client = new Client(nodes);
 const notes = client.table("texts");
 
-/** The version of which the text in this window is a changed copy. */
+/** The stored version on which the local text is based. */
 let base = { text: "", context: undefined };
-/** A save that has had no answer. It is sent again as it is, so that it counts once. */
-let unanswered;
-/** Whether the nodes may have changes that this window lacks. */
+/** An unacknowledged save. It is retried unchanged, so that the server deduplicates it. */
+let pendingSave;
+/** Whether the server may have changes that this window has not read. */
 let isBehind = true;
 let wake = () => {};
 const pause = (ms) => new Promise((done) => setTimeout(done, ms));
 
-/** The one stretch in which two texts differ. */
+/** Returns the single range in which two texts differ, and its replacement. */
 function difference(old, text) {
   let [start, end] = [0, 0];
   while (start < old.length && old[start] === text[start]) start++;
-  const most = Math.min(old.length, text.length) - start;
-  while (end < most && old.at(-1 - end) === text.at(-1 - end)) end++;
+  const maxSuffix = Math.min(old.length, text.length) - start;
+  while (end < maxSuffix && old.at(-1 - end) === text.at(-1 - end)) end++;
   return { start, end: old.length - end, text: text.slice(start, text.length - end) };
 }
 
-/** Shows the nodes' version, with what was typed here since `earlier`. The caret stays at its word. */
+/** Shows the stored text, reapplies local edits made since `earlier`, and preserves the caret. */
 function show(item, earlier) {
   base = { text: item.value ?? "", context: item.context };
-  const [mine, theirs] = [difference(earlier, area.value), difference(earlier, base.text)];
+  const [local, remote] = [difference(earlier, area.value), difference(earlier, base.text)];
   const growth = base.text.length - earlier.length;
-  const moved = (place) => (place > theirs.start && place >= theirs.end ? place + growth : place);
-  const [from, to] = [area.selectionStart, area.selectionEnd].map(moved);
-  const at = moved(mine.start);
-  area.value = base.text.slice(0, at) + mine.text + base.text.slice(at + mine.end - mine.start);
+  const shift = (index) => (index > remote.start && index >= remote.end ? index + growth : index);
+  const [from, to] = [area.selectionStart, area.selectionEnd].map(shift);
+  const at = shift(local.start);
+  area.value = base.text.slice(0, at) + local.text + base.text.slice(at + local.end - local.start);
   area.setSelectionRange(from, to);
   area.disabled = false;
 }
 
 async function save() {
-  unanswered ??= { text: area.value, idempotencyKey: crypto.randomUUID() };
-  const { text, idempotencyKey } = unanswered;
+  pendingSave ??= { text: area.value, idempotencyKey: crypto.randomUUID() };
+  const { text, idempotencyKey } = pendingSave;
   try {
-    // The new context names this window's text, without what others have written meanwhile.
+    // The returned context covers this window's text, but not concurrent edits.
     base = { text, context: await notes.put(name, text, { context: base.context, idempotencyKey }) };
   } catch (error) {
     if (error.code !== "stored_before") throw error;
     show(await notes.get(name), text);
   }
-  unanswered = undefined;
+  pendingSave = undefined;
 }
 
 async function read() {
   isBehind = false;
   const item = await notes.get(name);
-  // What was typed meanwhile is saved first.
+  // Edits typed during the read must be saved first.
   if (area.value === base.text) show(item, base.text);
   else isBehind = true;
 }
 
-/** Saves and reads, one at a time. */
-async function keepInStep() {
+/** Runs saves and reads sequentially. */
+async function synchronize() {
   for (;;) {
-    const isChanged = unanswered !== undefined || area.value !== base.text;
-    const isIdle = cut.checked || !(isChanged || isBehind);
-    status.textContent = cut.checked ? "Cut off" : isIdle ? "Saved" : isChanged ? "Saving" : "Reading";
+    const isChanged = pendingSave !== undefined || area.value !== base.text;
+    const isIdle = offline.checked || !(isChanged || isBehind);
+    status.textContent = offline.checked ? "Cut off" : isIdle ? "Saved" : isChanged ? "Saving" : "Reading";
     try {
       await (isIdle ? new Promise((done) => (wake = done)) : isChanged ? save() : read());
     } catch (error) {
@@ -79,8 +79,8 @@ async function keepInStep() {
   }
 }
 
-/** Hears from the table's changes when the note is written. */
-async function follow() {
+/** Follows the change feed and triggers a read when the note changes. */
+async function watchChanges() {
   for (;;) {
     try {
       const cursor = await notes.cursor().catch(async (error) => {
@@ -95,13 +95,13 @@ async function follow() {
         wake();
       }
     } catch {
-      // `keepInStep` says why.
+      // `synchronize` displays the error.
       await pause(1000);
     }
   }
 }
 
-area.oninput = cut.onchange = () => wake();
+area.oninput = offline.onchange = () => wake();
 onbeforeunload = (event) => area.value === base.text || event.preventDefault();
-keepInStep();
-follow();
+synchronize();
+watchChanges();

@@ -1,9 +1,9 @@
-// Serves the editor. From the top of the repository:
+// Serves the editor. Run from the repository root:
 //
 //   kinfold dev --origin http://127.0.0.1:8000 &
 //   npm --prefix clients/typescript ci && node examples/editor/serve.mjs
 //
-// KINFOLD_ENDPOINT names other nodes than those of `kinfold dev`, and PORT another port.
+// KINFOLD_ENDPOINT overrides the `kinfold dev` endpoints, and PORT overrides the port.
 
 import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
@@ -18,8 +18,8 @@ const files = new Map([
   ["/nodes.js", `export default ${JSON.stringify(nodes)};`],
 ]);
 
-createServer((request, answer) => {
+createServer((request, response) => {
   const [path] = request.url.split("?");
   const type = path === "/" ? "text/html" : "text/javascript";
-  answer.writeHead(files.has(path) ? 200 : 404, { "content-type": type }).end(files.get(path));
+  response.writeHead(files.has(path) ? 200 : 404, { "content-type": type }).end(files.get(path));
 }).listen(PORT, "127.0.0.1", () => console.log(`Open http://127.0.0.1:${PORT} in two windows.`));

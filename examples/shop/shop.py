@@ -7,10 +7,10 @@ from kinfold import Client
 
 class Shop:
     def __init__(self, client: Client) -> None:
-        self.carts = client.cart("carts")  # two phones may add to one cart at the same moment
-        self.people = client.map("people")  # two editors may change two fields of one profile
-        self.orders = client.table("events")  # the key is (customer, number), in this order
-        self.sessions = client.table("sessions")  # they end when they are not used
+        self.carts = client.cart("carts")  # concurrent additions are merged
+        self.people = client.map("people")  # concurrent edits are merged per field
+        self.orders = client.table("events")  # keyed and sorted by (customer, number)
+        self.sessions = client.table("sessions")  # items expire after their TTL
 
     def log_in(self, customer: str) -> str:
         token = secrets.token_urlsafe()
@@ -21,7 +21,7 @@ class Shop:
         customer = self.sessions.get(token).value
         cart = self.carts.table.get(customer)
         self.orders.put((customer, number), cart.value)
-        # Only what was read goes: a cart that has got something since then stays.
+        # Delete only the version that was read, so that concurrent additions survive.
         self.carts.table.delete(customer, context=cart.context)
 
 

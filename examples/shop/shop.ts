@@ -1,12 +1,13 @@
-// What a shop keeps in kinfold: sessions, carts, profiles and orders. It goes on when a node dies.
-// Beside `kinfold dev`, in clients/typescript: npm ci && npx tsx ../../examples/shop/shop.ts ada
+// A shop with sessions, carts, profiles and orders. It keeps working when a node fails.
+// Start `kinfold dev`, then in clients/typescript: npm ci && npx tsx ../../examples/shop/shop.ts
+// ada
 
 import { Client } from "kinfold-client";
 
 const dev = "http://127.0.0.1:8101,http://127.0.0.1:8102,http://127.0.0.1:8103";
 const client = new Client(process.env.KINFOLD_ENDPOINT ?? dev);
-const sessions = client.table<{ customer: string }>("sessions"); // they end by themselves
-const carts = client.cart("carts"); // two phones may add to one cart at the same moment
+const sessions = client.table<{ customer: string }>("sessions"); // items expire after their TTL
+const carts = client.cart("carts"); // concurrent additions are merged
 const people = client.map<{ name: string; theme: "light" | "dark" }>("people");
 const orders = client.table<Record<string, number>>("events"); // by customer and time
 
@@ -14,7 +15,7 @@ async function visit(customer: string) {
   const session = crypto.randomUUID();
   await sessions.put(session, { customer }, { expires: "30min" });
 
-  // Two people edit the profile at the same moment, and both changes stay.
+  // Concurrent edits to different fields are both kept.
   const edits = [{ name: customer }, { theme: "dark" }] as const;
   await Promise.all(edits.map((fields) => people.set(customer, fields)));
 
@@ -24,7 +25,7 @@ async function visit(customer: string) {
 
   const { value = {}, context } = await carts.table.get(customer);
   await orders.put([customer, new Date().toISOString()], value);
-  await carts.delete(customer, { context }); // what was added since that read stays
+  await carts.delete(customer, { context }); // additions since the read survive
 
   const history: unknown[] = [];
   for await (const order of orders.list(customer, { reverse: true })) history.push(order.value);
@@ -32,7 +33,7 @@ async function visit(customer: string) {
   return { customer, expires, profile: await people.get(customer), history };
 }
 
-async function open(customers: string[]) {
+async function main(customers: string[]) {
   for (const customer of customers) console.log(JSON.stringify(await visit(customer)));
 }
-open(process.argv.slice(2));
+main(process.argv.slice(2));

@@ -1,5 +1,6 @@
-// Ten lamps and forty buyers at once: ten are sold.
-// Beside `kinfold dev`, in clients/typescript: npm ci && npx tsx ../../examples/stock/stock.ts lamp
+// Forty concurrent buyers compete for ten lamps, and exactly ten succeed.
+// Start `kinfold dev`, then in clients/typescript:
+// npm ci && npx tsx ../../examples/stock/stock.ts lamp
 
 import { Client, OperationRefused } from "kinfold-client";
 
@@ -7,9 +8,9 @@ const dev = "http://127.0.0.1:8101,http://127.0.0.1:8102,http://127.0.0.1:8103";
 const client = new Client(process.env.KINFOLD_ENDPOINT ?? dev);
 const stock = client.counter("stock");
 
-async function buy(goods: string): Promise<boolean> {
+async function buy(product: string): Promise<boolean> {
   try {
-    await stock.add(goods, -1); // resolves to how many are left
+    await stock.add(product, -1); // resolves to the remaining stock
     return true;
   } catch (error) {
     if (error instanceof OperationRefused) return false;
@@ -17,13 +18,13 @@ async function buy(goods: string): Promise<boolean> {
   }
 }
 
-async function open(all: string[]) {
+async function main(products: string[]) {
   await client.makeTable("stock", { consistency: "strict", reconciler: "counter" });
-  for (const goods of all) {
-    await stock.set(goods, 10, { min: 0 }); // and never below 0 from now on
-    const bought = await Promise.all(Array.from({ length: 40 }, () => buy(goods)));
-    const sold = bought.filter((is) => is).length;
-    console.log(`${goods}: ${sold} sold, ${await stock.get(goods)} left`);
+  for (const product of products) {
+    await stock.set(product, 10, { min: 0 }); // the counter can never go below 0
+    const bought = await Promise.all(Array.from({ length: 40 }, () => buy(product)));
+    const sold = bought.filter((succeeded) => succeeded).length;
+    console.log(`${product}: ${sold} sold, ${await stock.get(product)} left`);
   }
 }
-open(process.argv.slice(2));
+main(process.argv.slice(2));

@@ -1,6 +1,6 @@
-"""Opens a backup with DuckDB, as docs/backups.md says, and prints what it finds.
+"""Opens a backup with DuckDB as described in docs/backups.md, and prints its contents.
 
-The extension comes from its package, since a test fetches nothing while it runs.
+Loads the SQLite extension from its Python package, because tests must not download anything.
 """
 
 import pathlib
@@ -9,8 +9,8 @@ import sys
 import duckdb
 import duckdb_extension_sqlite_scanner as extension
 
-folder = pathlib.Path(extension.__file__).parent
-[scanner] = folder.glob("extensions/**/*.duckdb_extension")
+directory = pathlib.Path(extension.__file__).parent
+[scanner] = directory.glob("extensions/**/*.duckdb_extension")
 connection = duckdb.connect()
 connection.execute(f"LOAD '{scanner}'")
 connection.execute(f"ATTACH '{sys.argv[1]}' AS backup (TYPE sqlite)")

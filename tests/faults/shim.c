@@ -1,13 +1,13 @@
-/* Stands between a node and the system, and lies as it is told.
+/* Injects clock and disk faults into a node by intercepting libc calls.
  *
- * Loaded with LD_PRELOAD. What to lie about stands in the file that
- * KINFOLD_SHIM names, which the test writes and every call here reads:
+ * Loaded with LD_PRELOAD. KINFOLD_SHIM names a control file that the test
+ * writes and every intercepted call reads:
  *
- *   int64  how far the wall clock is off, in microseconds
- *   int64  not 0: syncing a database file fails with EIO
- *   int64  not 0: writing to a database file fails with ENOSPC
+ *   int64  wall clock offset, in microseconds
+ *   int64  if nonzero, fsync of a database file fails with EIO
+ *   int64  if nonzero, writes to a database file fail with ENOSPC
  *
- * Monotonic time is left alone: no system lets that step.
+ * The monotonic clock is unaffected, because it never steps on real systems.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -25,24 +25,24 @@
 #include <time.h>
 #include <unistd.h>
 
-struct lies {
+struct faults {
     int64_t clock_offset_us;
     int64_t fail_sync;
     int64_t no_space;
 };
 
-static volatile struct lies *lies;
+static volatile struct faults *faults;
 
-__attribute__((constructor)) static void begin(void) {
+__attribute__((constructor)) static void map_control_file(void) {
     const char *path = getenv("KINFOLD_SHIM");
     int fd = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     if (fd < 0) return;
-    void *at = mmap(NULL, sizeof(struct lies), PROT_READ, MAP_SHARED, fd, 0);
+    void *mapping = mmap(NULL, sizeof(struct faults), PROT_READ, MAP_SHARED, fd, 0);
     close(fd);
-    if (at != MAP_FAILED) lies = at;
+    if (mapping != MAP_FAILED) faults = mapping;
 }
 
-/* Databases, their logs, and nothing else: the log of the node must go on. */
+/* Matches only databases and their WALs, so that the node can still log. */
 static int is_database(int fd) {
     char link[64], path[4096];
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
@@ -58,13 +58,13 @@ static int is_database(int fd) {
     if (!real) real = (__typeof__(name) *)dlsym(RTLD_NEXT, #name)
 
 static int no_space(int fd) {
-    if (!lies || !lies->no_space || !is_database(fd)) return 0;
+    if (!faults || !faults->no_space || !is_database(fd)) return 0;
     errno = ENOSPC;
     return 1;
 }
 
 static int fails_sync(int fd) {
-    if (!lies || !lies->fail_sync || !is_database(fd)) return 0;
+    if (!faults || !faults->fail_sync || !is_database(fd)) return 0;
     errno = EIO;
     return 1;
 }
@@ -84,22 +84,22 @@ ssize_t write(int fd, const void *bytes, size_t count) {
     return no_space(fd) ? -1 : real(fd, bytes, count);
 }
 
-ssize_t pwrite(int fd, const void *bytes, size_t count, off_t at) {
+ssize_t pwrite(int fd, const void *bytes, size_t count, off_t offset) {
     REAL(pwrite);
-    return no_space(fd) ? -1 : real(fd, bytes, count, at);
+    return no_space(fd) ? -1 : real(fd, bytes, count, offset);
 }
 
-ssize_t pwrite64(int fd, const void *bytes, size_t count, off64_t at) {
+ssize_t pwrite64(int fd, const void *bytes, size_t count, off64_t offset) {
     REAL(pwrite64);
-    return no_space(fd) ? -1 : real(fd, bytes, count, at);
+    return no_space(fd) ? -1 : real(fd, bytes, count, offset);
 }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     REAL(clock_gettime);
     int result = real(clock, time);
-    if (result == 0 && lies && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) {
-        int64_t nanoseconds = time->tv_nsec + lies->clock_offset_us % 1000000 * 1000;
-        time->tv_sec += lies->clock_offset_us / 1000000;
+    if (result == 0 && faults && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) {
+        int64_t nanoseconds = time->tv_nsec + faults->clock_offset_us % 1000000 * 1000;
+        time->tv_sec += faults->clock_offset_us / 1000000;
         if (nanoseconds < 0) {
             nanoseconds += 1000000000;
             time->tv_sec -= 1;
