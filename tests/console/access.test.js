@@ -83,6 +83,9 @@ test('a key scoped to one table can use it, and other pages name the missing per
   const { page, check } = await open(browser, node, '#/tables');
   await page.getByRole('button', { name: 'Enter access key…' }).click();
   await enterKey(page, shopKey);
+  await page.getByRole('link', { name: 'carts' }).waitFor();
+  // The key cannot read the table's definition, so the list must not guess its type.
+  assert.deepEqual(await page.getByRole('cell').allTextContents(), Array(5).fill('–'));
   await page.getByRole('link', { name: 'carts' }).click();
   await page.getByText('No items.').first().waitFor();
   await page.getByRole('button', { name: 'Create item…' }).click();

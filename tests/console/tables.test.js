@@ -21,6 +21,8 @@ before(async () => {
     baskets: { reconciler: 'cart-union', check_values: true, changes: '1h' },
     counters: { reconciler: 'pn-counter' },
     many: {},
+    stock: { consistency: 'strict', reconciler: 'counter' },
+    users: { consistency: 'strict', indexes: { by_city: '/city', by_email: '/email' } },
     locks: { consistency: 'strict' },
   };
   for (const [name, table] of Object.entries(tables)) {
@@ -40,6 +42,27 @@ after(async () => {
 });
 
 const itemPath = (table, key) => `v1/tables/${table}/items/${encodeURIComponent(key)}`;
+
+test('the table list shows the type, reconciler and indexes of each table', async () => {
+  const { page, check } = await open(browser, a, '#/tables');
+  await page.getByRole('table', { name: 'Tables' }).waitFor();
+  const expected = {
+    raw: ['eventual', 'none', 'N=3 R=2 W=2', '–', '–'],
+    baskets: ['eventual', 'cart-union', 'N=3 R=2 W=2', '–', 'change feed 1h'],
+    stock: ['strict', 'counter', 'Raft', '–', '–'],
+    users: ['strict', 'none', 'Raft', 'by_city, by_email', '–'],
+  };
+  for (const [name, cells] of Object.entries(expected)) {
+    const row = page.getByRole('row').filter({ has: page.getByRole('rowheader', { name }) });
+    assert.deepEqual(await row.getByRole('cell').allTextContents(), cells, name);
+  }
+  await page.getByRole('link', { name: 'by_city, by_email' }).click();
+  await page.getByRole('table', { name: 'Indexes' }).waitFor();
+  await page.goBack();
+  await page.getByRole('link', { name: 'counter', exact: true }).click();
+  await page.getByText('Used by stock.').waitFor();
+  await check();
+});
 
 test('editing a strict item fails after a concurrent write', async () => {
   await send(a, 'PUT', itemPath('locks', 'door'), { by: 'Ada' });
@@ -349,8 +372,8 @@ test('every view is accessible and fits desktop and mobile screens', async () =>
     '#/tables/raw': 'Items in raw',
     '#/tables/raw/items/two': 'Replicas',
     '#/tables/raw/settings': 'Settings',
-    '#/playground': 'Modules',
-    '#/playground/cart-union': 'Versions',
+    '#/modules': 'Modules',
+    '#/modules/cart-union': 'Versions',
   };
   const desktop = { colorScheme: 'light' };
   const mobile = { colorScheme: 'dark', viewport: { width: 400, height: 800 } };

@@ -22,7 +22,7 @@ const ADVICE = /** @type {{ [code: string]: string }} */ ({
   cross_site:
     'Open the console at the node’s own address, or add this origin to origins in [access].',
   wrong_host: 'Open the console on localhost, or add this host to hosts in [access].',
-  invalid_cursor: 'InitialFields again from the first page.',
+  invalid_cursor: 'Start again from the first page.',
   cursor_expired: 'The changes after this cursor are no longer retained. Restart the change feed.',
   precondition_failed: 'Another client changed the item. Read it again, then retry.',
   quorum_unmet: 'Too few replicas responded. Check the Cluster page for nodes that are down.',

@@ -32,7 +32,7 @@ function matchRoute(path) {
       if (part === 'indexes') return showIndexes;
       if (part === 'changes') return showChanges;
       return part === 'items' && keys.length > 0 && keys.length < 3 ? showItem : null;
-    case 'playground':
+    case 'modules':
       return name ? showModule : showModules;
     default:
       return null;
@@ -53,6 +53,8 @@ function renderRoute() {
   }
   const [pathname = '', query = ''] = hash.split('?');
   const path = pathname.split('/');
+  // `#/playground` is an alias for `#/modules` that keeps existing bookmarks working.
+  if (path[0] === 'playground') path[0] = 'modules';
   controller.abort();
   controller = new AbortController();
   for (const link of document.querySelectorAll('nav a')) {

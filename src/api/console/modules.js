@@ -145,7 +145,7 @@ export function showModule({ main, path, signal }) {
   const breadcrumbs = h(
     'p',
     { class: 'crumbs' },
-    h('a', { href: routeUrl(['playground']) }, 'Playground'),
+    h('a', { href: routeUrl(['modules']) }, 'Modules'),
     ' /',
   );
   replace(main, breadcrumbs, heading(renderText(name)), problem, overview, health, versions);
@@ -172,8 +172,8 @@ export function showModule({ main, path, signal }) {
           {},
           h(
             'a',
-            { href: routeUrl(['playground'], { module: name, table: module.tables[0] }) },
-            'InitialFields a dry run',
+            { href: routeUrl(['modules'], { module: name, table: module.tables[0] }) },
+            'Start a dry run',
           ),
         ),
       );

@@ -30,7 +30,7 @@ const MAX_ITEM_LIMIT = 100_000;
 const WASM_MAGIC = [0x00, 0x61, 0x73, 0x6d];
 
 /** @param {string} name */
-const moduleUrl = (name) => routeUrl(['playground', encodeURIComponent(name)]);
+const moduleUrl = (name) => routeUrl(['modules', encodeURIComponent(name)]);
 
 /**
  * Throws if the file is too large or is not WebAssembly, which saves a failed upload.
@@ -290,7 +290,7 @@ function showDryRunForm({ query, signal }, tables, modules, container) {
         field('Module', moduleSelect),
         field('Table', tableInput),
         field('Item limit', limit),
-        h('button', { type: 'submit', class: 'primary' }, 'InitialFields dry run'),
+        h('button', { type: 'submit', class: 'primary' }, 'Start dry run'),
         uploadButton,
       ),
     ),
@@ -305,7 +305,7 @@ export function showModules(view) {
   const list = h('div');
   replace(
     main,
-    heading('Playground'),
+    heading('Modules'),
     h(
       'p',
       { class: 'muted' },

@@ -12,33 +12,32 @@ import { routeUrl, runOrShowError, heading, section, tableUrl } from './ui.js';
 /** The list shows a filter field if there are more tables than this. */
 const FILTER_THRESHOLD = 12;
 
-/** @param {Table} definition */
+/**
+ * Returns the cells of one row in the table list.
+ * @param {Table} definition
+ */
 function tableRow(definition) {
-  const {
-    name,
-    n,
-    r,
-    w,
-    reconciler,
-    sort_keys: sorted,
-    changes,
-    expire_after: expires,
-    consistency,
-  } = definition;
-  const also = [
+  const { name, n, r, w, reconciler, changes, expire_after: ttl, indexes = {} } = definition;
+  const link = h('a', { href: tableUrl(name) }, renderText(name));
+  const isStrict = definition.consistency === 'strict';
+  // Without the `observe` permission, the API returns only the table's name.
+  if (!isStrict && n === undefined) return [link, '–', '–', '–', '–', '–'];
+  const settings = [
     definition.api === 'dynamodb' && 'DynamoDB API',
-    consistency === 'strict' && 'strict',
-    sorted && 'sort keys',
-    expires && `TTL ${expires}`,
+    definition.sort_keys && 'sort keys',
+    ttl && `TTL ${ttl}`,
     changes && `change feed ${changes}`,
   ].filter(Boolean);
-  // A key without the right to observe sees the names only.
-  const copies = n === undefined ? '–' : `${n} · ${r} · ${w}`;
+  const indexNames = Object.keys(indexes).join(', ');
   return [
-    h('a', { href: tableUrl(name) }, renderText(name)),
-    n === undefined ? '–' : reconciler && reconciler !== 'none' ? reconciler : 'nobody',
-    copies,
-    also.join(', ') || '–',
+    link,
+    isStrict ? 'strict' : 'eventual',
+    reconciler && reconciler !== 'none'
+      ? h('a', { href: routeUrl(['modules', encodeURIComponent(reconciler)]) }, reconciler)
+      : 'none',
+    isStrict ? 'Raft' : `N=${n} R=${r} W=${w}`,
+    indexNames ? h('a', { href: `${tableUrl(name)}/indexes` }, renderText(indexNames)) : '–',
+    settings.join(', ') || '–',
   ];
 }
 
@@ -56,9 +55,11 @@ export function showTables({ main, signal }) {
     const list = h('div');
     const columns = [
       { title: 'Table' },
+      { title: 'Type' },
       { title: 'Reconciler' },
-      { title: 'Copies · r · w' },
-      { title: 'Also', wide: true },
+      { title: 'Replication', wide: true },
+      { title: 'Indexes' },
+      { title: 'Settings' },
     ];
     /** @param {string} searchText */
     const show = (searchText) => {
@@ -158,7 +159,7 @@ export function showSettings({ main, path, signal }) {
           'Reconciler: ',
           h(
             'a',
-            { href: routeUrl(['playground', encodeURIComponent(module.reconciler)]) },
+            { href: routeUrl(['modules', encodeURIComponent(module.reconciler)]) },
             module.reconciler,
           ),
           ', version ',

@@ -50,7 +50,7 @@ async function selectFile(page, path) {
 }
 
 test('a missing or invalid module file is rejected before upload', async () => {
-  const { page, check } = await open(browser, a, '#/playground');
+  const { page, check } = await open(browser, a, '#/modules');
   await page.getByRole('button', { name: 'Start dry run' }).click();
   await page.getByRole('alert').getByText('Choose a module first').waitFor();
   await selectFile(page, join(ROOT, 'README.md'));
@@ -62,7 +62,7 @@ test('a missing or invalid module file is rejected before upload', async () => {
 test('a dry run without any table shows an error', async () => {
   const { page, check } = await open(browser, a);
   await page.route('**/v1/tables', (route) => route.fulfill({ json: { tables: [] } }));
-  await page.getByRole('link', { name: 'Playground' }).click();
+  await page.getByRole('link', { name: 'Modules' }).click();
   await selectFile(page, modulePath('lww'));
   await page.getByRole('button', { name: 'Start dry run' }).click();
   await page.getByRole('alert').getByText('A dry run needs a table').waitFor();
@@ -70,7 +70,7 @@ test('a dry run without any table shows an error', async () => {
 });
 
 test('a module that violates a law is rejected with a counterexample', async () => {
-  const { page, check } = await open(browser, a, '#/playground');
+  const { page, check } = await open(browser, a, '#/modules');
   await dropFile(page, modulePath('test/mistakes/sum'));
   await page.getByRole('button', { name: 'Start dry run' }).click();
   await page.getByRole('heading', { name: 'Law check' }).waitFor();
@@ -97,7 +97,7 @@ test('a module that violates a law is rejected with a counterexample', async () 
 });
 
 test('a module can be dry-run, uploaded, monitored and rolled back', async () => {
-  const { page, check } = await open(browser, a, '#/playground');
+  const { page, check } = await open(browser, a, '#/modules');
   await selectFile(page, modulePath('lww'));
   await page.getByRole('button', { name: 'Start dry run' }).click();
   await page.getByText('1 item tested: 1 would change.').waitFor();
@@ -127,7 +127,7 @@ test('a module can be dry-run, uploaded, monitored and rolled back', async () =>
   await page.getByRole('link', { name: 'carts' }).waitFor();
 
   // Upload a second version, then roll back to the first.
-  await page.getByRole('link', { name: 'Playground' }).first().click();
+  await page.getByRole('link', { name: 'Modules' }).first().click();
   await selectFile(page, modulePath('cart-union'));
   await page.getByRole('button', { name: 'Upload module…' }).click();
   await dialog.getByLabel('Name').fill('cart-merge');
@@ -146,12 +146,19 @@ test('a module can be dry-run, uploaded, monitored and rolled back', async () =>
 });
 
 test('a dry run can be stopped', async () => {
-  const { page, check } = await open(browser, a, '#/playground?table=carts');
+  const { page, check } = await open(browser, a, '#/modules?table=carts');
   // Stall the request so that the dry run cannot finish.
   await page.route('**/dry-run*', () => {});
   await selectFile(page, modulePath('lww'));
   await page.getByRole('button', { name: 'Start dry run' }).click();
   await page.getByRole('button', { name: 'Stop' }).click();
   await page.getByText('Stopped. Nothing was changed.').waitFor();
+  await check();
+});
+
+test('#/playground links open the Modules tab', async () => {
+  const { page, check } = await open(browser, a, '#/playground/lww');
+  await page.getByRole('heading', { level: 1, name: 'lww' }).waitFor();
+  assert.equal(await page.locator('header [aria-current]').textContent(), 'Modules');
   await check();
 });
