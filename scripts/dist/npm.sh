@@ -1,28 +1,28 @@
 #!/usr/bin/env bash
-# Packs the npm packages: the client, and the program for tests, with one package for each kind of
-# machine, of which npm installs the one that fits.
+# Builds the npm packages: the client, kinfold-server, and one binary package per platform. npm
+# installs only the binary package that matches the host.
 #
-#   scripts/dist/npm.sh VERSION LICENSE PROGRAMS OUTPUT
+#   scripts/dist/npm.sh VERSION LICENSE BINARIES OUTPUT
 #
-# PROGRAMS has a folder for each kind of machine, named as rustc names it, with bin/kinfold in it.
+# BINARIES has one directory per Rust target triple, each containing bin/kinfold.
 # LICENSE may be empty.
 set -euo pipefail
 (($# == 4)) || { sed -n '5s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
-version=$1 license=$2 programs=$3 output=$4
+version=$1 license=$2 binaries=$3 output=$4
 
 cd "$(dirname "$0")/../.."
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# fill FOLDER KEY=JSON...: says so in its package.json.
-fill() {
+# set_fields DIR KEY=JSON...: sets fields in DIR/package.json.
+set_fields() {
     node --input-type=module - "$@" <<'END'
 import { readFileSync, writeFileSync } from "node:fs";
 
-const [folder, ...said] = process.argv.slice(2);
-const file = `${folder}/package.json`;
+const [directory, ...pairs] = process.argv.slice(2);
+const file = `${directory}/package.json`;
 const manifest = JSON.parse(readFileSync(file, "utf8"));
-for (const pair of said) {
+for (const pair of pairs) {
   const [key] = pair.split("=", 1);
   manifest[key] = JSON.parse(pair.slice(key.length + 1));
 }
@@ -33,12 +33,12 @@ pack() { npm pack --silent --ignore-scripts --pack-destination "$output" "$1" >/
 
 common=("version=\"$version\"")
 [[ ! $license ]] || common+=("license=\"$license\"")
-# The registry compares it with where the package was built.
+# The registry checks the repository URL against the build provenance.
 [[ ! ${REPOSITORY:-} ]] || common+=("repository={\"type\":\"git\",\"url\":\"git+$REPOSITORY.git\"}")
 
 optional=
-for program in "$programs"/*/bin/kinfold; do
-    target=${program%/bin/kinfold}
+for binary in "$binaries"/*/bin/kinfold; do
+    target=${binary%/bin/kinfold}
     target=${target##*/}
     case $target in
         x86_64-*) cpu=x64 ;;
@@ -50,24 +50,24 @@ for program in "$programs"/*/bin/kinfold; do
     esac
     name=kinfold-server-$os-$cpu
     mkdir "$work/$name"
-    install -m 755 "$program" "$work/$name/kinfold"
-    echo "{\"name\": \"$name\", \"description\": \"The program of kinfold-server for $os on $cpu\"}" \
+    install -m 755 "$binary" "$work/$name/kinfold"
+    echo "{\"name\": \"$name\", \"description\": \"The kinfold-server binary for $os on $cpu\"}" \
         >"$work/$name/package.json"
-    fill "$work/$name" "${common[@]}" 'files=["kinfold"]' "os=[\"$os\"]" "cpu=[\"$cpu\"]" ${libc:+"$libc"}
+    set_fields "$work/$name" "${common[@]}" 'files=["kinfold"]' "os=[\"$os\"]" "cpu=[\"$cpu\"]" ${libc:+"$libc"}
     pack "$work/$name"
     optional="$optional${optional:+,}\"$name\":\"$version\""
 done
 if [[ $optional ]]; then
     cp -r deploy/npm "$work/kinfold-server"
-    fill "$work/kinfold-server" "${common[@]}" "optionalDependencies={$optional}"
+    set_fields "$work/kinfold-server" "${common[@]}" "optionalDependencies={$optional}"
     pack "$work/kinfold-server"
 fi
 
-# The client is built where its sources are.
+# Build the client in its source directory, then package a copy.
 cd clients/typescript
 [[ -d node_modules ]] || npm ci --ignore-scripts --no-audit --no-fund --silent
 node build.js >&2
 mkdir "$work/kinfold-client"
 cp -r package.json README.md dist testing.js testing.d.ts "$work/kinfold-client"
-fill "$work/kinfold-client" "${common[@]}" private=false
+set_fields "$work/kinfold-client" "${common[@]}" private=false
 pack "$work/kinfold-client"

@@ -1,25 +1,25 @@
-/** The example of an editor: two windows, one of which loses its network, while a node dies. */
+/** Tests the example collaborative editor with lost responses, offline edits and a node failure. */
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { after, before, test } from 'node:test';
-import { barriers, launch } from './browser.js';
-import { freePorts, PATIENCE_MS, ROOT, send, settled, start, until } from './cluster.js';
+import { accessibilityViolations, launch } from './browser.js';
+import { freePorts, TIMEOUT_MS, ROOT, send, waitUntilHealthy, start, until } from './cluster.js';
 
 let cluster;
 let browser;
 let server;
-let site;
+let origin;
 
 before(async () => {
   const [port] = await freePorts(1);
-  site = `http://127.0.0.1:${port}`;
-  cluster = await start({ access: `[access]\norigins = ["${site}"]\n` });
+  origin = `http://127.0.0.1:${port}`;
+  cluster = await start({ access: `[access]\norigins = ["${origin}"]\n` });
   const env = { PORT: port, KINFOLD_ENDPOINT: cluster.nodes.map(({ url }) => url).join() };
   server = spawn(process.execPath, [`${ROOT}examples/editor/serve.mjs`], { env });
   await once(server.stdout, 'data');
   browser = await launch();
-  await settled(cluster);
+  await waitUntilHealthy(cluster);
 });
 
 after(async () => {
@@ -28,38 +28,38 @@ after(async () => {
   await cluster?.stop();
 });
 
-async function windowOn(note) {
+async function openEditor(note) {
   const context = await browser.newContext();
-  context.setDefaultTimeout(PATIENCE_MS);
+  context.setDefaultTimeout(TIMEOUT_MS);
   const page = await context.newPage();
   const errors = [];
   page.on('pageerror', (error) => errors.push(error));
-  await page.goto(`${site}/?note=${note}`);
+  await page.goto(`${origin}/?note=${note}`);
   const area = page.getByRole('textbox');
-  const says = (words) => page.getByRole('status').getByText(words).waitFor();
-  await says(/^Saved$/u);
+  const expectStatus = (message) => page.getByRole('status').getByText(message).waitFor();
+  await expectStatus(/^Saved$/u);
   return {
     page,
     context,
-    says,
-    async types(key, text) {
+    expectStatus,
+    async type(key, text) {
       await area.press(key);
       await page.keyboard.type(text, { delay: 15 });
     },
-    async shows(text) {
+    async expectText(text) {
       const isShown = until(text, async () => (await area.inputValue()) === text);
       await isShown.catch(async () => assert.equal(await area.inputValue(), text));
-      await says(/^Saved$/u);
+      await expectStatus(/^Saved$/u);
       assert.deepEqual(errors, []);
     },
   };
 }
 
-test('a save whose answer is lost counts once', async () => {
-  const ann = await windowOn('lost');
+test('a save retried after a lost response is applied once', async () => {
+  const ann = await openEditor('lost');
   const path = 'v1/tables/texts/items/lost';
-  // The second time somebody writes at the same node before the window asks again.
-  for (const [letter, other, shown] of [
+  // In the second case, another client writes through the same node before the editor retries.
+  for (const [character, concurrentEdit, expected] of [
     ['a', null, 'a'],
     ['b', { at: 0, insert: '> ' }, '> ab'],
   ]) {
@@ -69,42 +69,43 @@ test('a save whose answer is lost counts once', async () => {
       isLost = true;
       await route.fetch();
       const node = { url: new URL(route.request().url()).origin };
-      if (other) await send(node, 'POST', `${path}/operations`, other, { 'Idempotency-Key': 'k' });
+      if (concurrentEdit)
+        await send(node, 'POST', `${path}/operations`, concurrentEdit, { 'Idempotency-Key': 'k' });
       return route.abort();
     });
-    await ann.types('End', letter);
-    await until('the answer is lost', () => isLost);
-    await ann.shows(shown);
+    await ann.type('End', character);
+    await until('the response is dropped', () => isLost);
+    await ann.expectText(expected);
   }
-  await ann.types('End', 'c');
-  await (await windowOn('lost')).shows('> abc');
+  await ann.type('End', 'c');
+  await (await openEditor('lost')).expectText('> abc');
 });
 
-test('both texts merge', async () => {
-  const [ann, bob] = [await windowOn('shopping'), await windowOn('shopping')];
-  await ann.types('End', 'buy tea');
-  await bob.shows('buy tea');
-  assert.deepEqual(await barriers(bob.page), []);
+test('concurrent edits merge, including offline edits during a node failure', async () => {
+  const [ann, bob] = [await openEditor('shopping'), await openEditor('shopping')];
+  await ann.type('End', 'buy tea');
+  await bob.expectText('buy tea');
+  assert.deepEqual(await accessibilityViolations(bob.page), []);
 
-  await Promise.all([ann.types('Home', 'Please '), bob.types('End', ' and milk')]);
-  for (const window of [ann, bob]) await window.shows('Please buy tea and milk');
+  await Promise.all([ann.type('Home', 'Please '), bob.type('End', ' and milk')]);
+  for (const window of [ann, bob]) await window.expectText('Please buy tea and milk');
 
   await bob.context.setOffline(true);
-  await bob.types('End', ', and <b>figs</b> 🍎');
-  await bob.says('Not saved yet');
+  await bob.type('End', ', and <b>figs</b> 🍎');
+  await bob.expectStatus('Not saved yet');
   const ring = await (await send(cluster.nodes[0], 'GET', 'v1/cluster/ring/texts/shopping')).json();
   await cluster.kill(cluster.nodes.find(({ name }) => name === ring.preference_list[0].node));
-  await ann.types('Home', 'Today: ');
-  await ann.shows('Today: Please buy tea and milk');
+  await ann.type('Home', 'Today: ');
+  await ann.expectText('Today: Please buy tea and milk');
 
   await bob.context.setOffline(false);
   const merged = 'Today: Please buy tea and milk, and <b>figs</b> 🍎';
-  for (const window of [ann, bob]) await window.shows(merged);
+  for (const window of [ann, bob]) await window.expectText(merged);
 
   await ann.page.getByLabel('Cut this window off').check();
-  await ann.types('End', '!');
-  await bob.types('Home', '1. ');
-  await bob.shows(`1. ${merged}`);
+  await ann.type('End', '!');
+  await bob.type('Home', '1. ');
+  await bob.expectText(`1. ${merged}`);
   await ann.page.getByLabel('Cut this window off').uncheck();
-  for (const window of [ann, bob]) await window.shows(`1. ${merged}!`);
+  for (const window of [ann, bob]) await window.expectText(`1. ${merged}!`);
 });

@@ -1,61 +1,64 @@
 /**
- * What changes in a table, as it happens.
+ * Live view of a table's change feed.
  */
-import { ask, isCancelled, pathOf, Problem, tell } from './api.js';
-import { announce, h, replace, state } from './dom.js';
-import { link, valueOf } from './items.js';
+import { fetchJson, isCancelled, apiPath, Problem, sendJson } from './api.js';
+import { announce, h, replace, statusBadge } from './dom.js';
+import { itemLink, renderItemPreview } from './items.js';
 import { tableHeading } from './tables.js';
-import { counted, number, time } from './text.js';
-import { address, confirm, failure, isFinal, untilSeen, wait } from './ui.js';
+import { pluralize, formatNumber, renderTime } from './text.js';
+import {
+  routeUrl,
+  confirmAction,
+  renderError,
+  isPermanentError,
+  waitUntilVisible,
+  wait,
+} from './ui.js';
 
 /** @typedef {import('./types.js').Item} Item */
 /** @typedef {import('./types.js').Page} Page */
 /** @typedef {import('./ui.js').View} View */
 
-/** How many changes stay on the page: the newest ones, as nobody scrolls further. */
-const MAX_KEPT = 200;
-/** How many changes are asked for at once: no more than are kept. */
-const MAX_ASKED = MAX_KEPT;
-/** How long a node waits for a change before it answers that there is none. */
-const WAIT = '20s';
-/** Between two answers: a busy table is shown in steps that can be followed. */
-const STEP_MS = 250;
-/** Before a node is asked again that did not answer. */
+/** The maximum number of changes on the page. Older ones are removed. */
+const MAX_VISIBLE_CHANGES = 200;
+/** The number of changes per request. Any more would be removed immediately. */
+const PAGE_SIZE = MAX_VISIBLE_CHANGES;
+/** How long the node waits for a change before it returns an empty page. */
+const LONG_POLL_TIMEOUT = '20s';
+/** The delay between polls, which keeps a busy table's feed readable. */
+const POLL_DELAY_MS = 250;
+/** The delay before retrying a failed request. */
 const RETRY_MS = 2_000;
-/** How often those who do not see the page are told how many changes came. */
-const TELL_MS = 10_000;
+/** The minimum interval between screen reader announcements of the change count. */
+const ANNOUNCE_INTERVAL_MS = 10_000;
 
 /**
- * A table that keeps none yet.
+ * Renders a prompt to enable the table's change feed.
  * @param {string} name
  */
-function offer(name) {
-  const keep = () =>
-    confirm({
-      title: `Keep the changes of ${name}?`,
-      words: [
+function renderEnablePrompt(name) {
+  const enable = () =>
+    confirmAction({
+      title: `Enable the change feed for ${name}?`,
+      content: [
         h(
           'p',
           {},
-          'Each node notes which items of this table changed, some 80 bytes for each, for a day.',
+          'Each node will record which items changed (about 80 bytes each) and retain the records for one day.',
         ),
       ],
-      verb: 'Keep them',
-      what: 'The table was not changed',
-      act: async (signal) => {
-        await tell('PATCH', pathOf(name), { changes: '1d' }, signal);
+      submitLabel: 'Enable',
+      errorTitle: 'Failed to update the table',
+      action: async (signal) => {
+        await sendJson('PATCH', apiPath(name), { changes: '1d' }, signal);
         window.dispatchEvent(new Event('hashchange'));
       },
     });
   return h(
     'div',
     {},
-    h(
-      'p',
-      {},
-      'This table does not keep which of its items change, so there is nothing to follow.',
-    ),
-    h('button', { onclick: keep }, 'Keep changes for a day…'),
+    h('p', {}, 'The change feed is not enabled for this table.'),
+    h('button', { onclick: enable }, 'Enable change feed…'),
   );
 }
 
@@ -63,22 +66,22 @@ function offer(name) {
 export function showChanges(view) {
   const { main, path, query, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
-  const source = `${pathOf(name)}/changes`;
-  const status = h('div', { class: 'lead' }, 'Asking the node…');
-  const list = h('ol', { class: 'plain changes', 'aria-label': 'Changes, the newest first' });
+  const feedPath = `${apiPath(name)}/changes`;
+  const status = h('div', { class: 'lead' }, 'Loading…');
+  const list = h('ol', { class: 'plain changes', 'aria-label': 'Changes, newest first' });
   const pause = h('button', { 'aria-pressed': 'false' }, 'Pause');
-  const place = h('div');
-  const here = ['tables', path[1] ?? '', 'changes'];
-  const oldest = query.get('from') === 'start';
-  const other = oldest
-    ? h('a', { href: address(here) }, 'Only new ones')
-    : h('a', { href: address(here, { from: 'start' }) }, 'From the oldest that is kept');
+  const container = h('div');
+  const route = ['tables', path[1] ?? '', 'changes'];
+  const fromStart = query.get('from') === 'start';
+  const toggleLink = fromStart
+    ? h('a', { href: routeUrl(route) }, 'Show new changes only')
+    : h('a', { href: routeUrl(route, { from: 'start' }) }, 'Show all retained changes');
   replace(
     main,
     tableHeading(name, 'Changes'),
     status,
-    h('div', { class: 'buttons' }, pause, other),
-    place,
+    h('div', { class: 'buttons' }, pause, toggleLink),
+    container,
     list,
   );
 
@@ -91,11 +94,11 @@ export function showChanges(view) {
   };
   pause.addEventListener('click', () => {
     isPaused = !isPaused;
-    pause.textContent = isPaused ? 'Go on' : 'Pause';
+    pause.textContent = isPaused ? 'Resume' : 'Pause';
     pause.setAttribute('aria-pressed', String(isPaused));
     interrupt();
   });
-  // Nobody asks for a page that is not seen. The cursor stays, so that nothing is missed.
+  // Stop polling while the tab is hidden. Polling resumes at the cursor, so no change is missed.
   const onHidden = () => document.hidden && request.abort();
   document.addEventListener('visibilitychange', onHidden);
   signal.addEventListener('abort', () => {
@@ -104,71 +107,79 @@ export function showChanges(view) {
   });
 
   let count = 0;
-  let toldAt = 0;
+  let announcedAt = 0;
   /** @param {Item} item */
   const row = (item) =>
     h(
       'li',
       {},
-      time(item.written_at, { distance: false }),
+      renderTime(item.written_at, { distance: false }),
       ' ',
-      link(name, item),
+      itemLink(name, item),
       ' ',
-      valueOf(item),
+      renderItemPreview(item),
     );
-  const tellCount = () => {
-    const words = count === 0 ? 'Nothing has changed yet.' : `${counted(count, 'change')} so far.`;
+  const updateStatus = () => {
+    const message = count === 0 ? 'No changes yet.' : `${pluralize(count, 'change')} so far.`;
     replace(
       status,
-      state(isPaused ? 'idle' : 'good', isPaused ? 'Paused.' : 'Following.'),
-      ` ${words}`,
+      statusBadge(isPaused ? 'idle' : 'good', isPaused ? 'Paused.' : 'Live.'),
+      ` ${message}`,
     );
-    if (count > 0 && performance.now() - toldAt > TELL_MS) {
-      toldAt = performance.now();
-      announce(`${number(count)} changes so far`);
+    if (count > 0 && performance.now() - announcedAt > ANNOUNCE_INTERVAL_MS) {
+      announcedAt = performance.now();
+      announce(`${formatNumber(count)} changes so far`);
     }
   };
 
-  const follow = async () => {
-    let cursor = oldest ? 'start' : '';
+  const pollChanges = async () => {
+    let cursor = fromStart ? 'start' : '';
     while (!signal.aborted) {
-      await untilSeen(signal);
+      await waitUntilVisible(signal);
       if (isPaused) {
-        tellCount();
+        updateStatus();
         await /** @type {Promise<void>} */ (new Promise((resolve) => (wake = resolve)));
         continue;
       }
       request = new AbortController();
       try {
-        const asked = cursor ? `cursor=${cursor}&wait=${WAIT}&limit=${MAX_ASKED}` : 'limit=0';
-        if (cursor) tellCount();
+        const params = cursor
+          ? `cursor=${cursor}&wait=${LONG_POLL_TIMEOUT}&limit=${PAGE_SIZE}`
+          : 'limit=0';
+        if (cursor) updateStatus();
         /** @type {Page} */
-        const page = await ask(`${source}?${asked}`, { signal: request.signal });
+        const page = await fetchJson(`${feedPath}?${params}`, { signal: request.signal });
         cursor = page.cursor ?? cursor;
-        replace(place);
+        replace(container);
         count += page.items.length;
         list.prepend(...page.items.map(row).reverse());
-        while (list.children.length > MAX_KEPT) list.lastElementChild?.remove();
-        tellCount();
-        if (page.items.length > 0) await wait(STEP_MS, signal);
+        while (list.children.length > MAX_VISIBLE_CHANGES) list.lastElementChild?.remove();
+        updateStatus();
+        if (page.items.length > 0) await wait(POLL_DELAY_MS, signal);
       } catch (error) {
         if (isCancelled(error)) continue;
-        const isOver = isFinal(error);
-        replace(status, state(isOver ? 'idle' : 'bad', isOver ? 'Not following' : 'Interrupted'));
+        const isPermanent = isPermanentError(error);
+        replace(
+          status,
+          statusBadge(isPermanent ? 'idle' : 'bad', isPermanent ? 'Stopped' : 'Interrupted'),
+        );
         if (error instanceof Problem && error.code === 'no_changes_kept') {
           pause.remove();
-          replace(place, offer(name));
+          replace(container, renderEnablePrompt(name));
           return;
         }
-        // It is told once, however often it is tried.
-        const again = () => void window.dispatchEvent(new Event('hashchange'));
-        if (place.childElementCount === 0) {
-          replace(place, failure(error, 'The changes were not read', isOver ? again : undefined));
+        // Show the error once rather than on every retry.
+        const retry = () => void window.dispatchEvent(new Event('hashchange'));
+        if (container.childElementCount === 0) {
+          replace(
+            container,
+            renderError(error, 'Failed to load changes', isPermanent ? retry : undefined),
+          );
         }
-        if (isOver) return;
+        if (isPermanent) return;
         await wait(RETRY_MS, signal);
       }
     }
   };
-  void follow();
+  void pollChanges();
 }

@@ -1,18 +1,18 @@
 /**
- * Making elements. Text goes in as text, whatever it contains: nothing here parses markup.
+ * DOM helpers. Strings are always inserted as text and never parsed as HTML.
  */
 
 /** @typedef {Node | string | number | null | undefined | false} Child */
 /** @typedef {{ [name: string]: unknown }} Properties */
 
-const SVG = 'http://www.w3.org/2000/svg';
+const SVG_NAMESPACE = 'http://www.w3.org/2000/svg';
 
 /**
  * @param {Element} element
- * @param {Properties} properties attributes, and listeners as `onclick`
+ * @param {Properties} properties attributes, and event listeners such as `onclick`
  * @param {Child[]} children
  */
-function fill(element, properties, children) {
+function populate(element, properties, children) {
   for (const [name, value] of Object.entries(properties)) {
     if (value === false || value === null || value === undefined) continue;
     if (name.startsWith('on')) {
@@ -30,7 +30,7 @@ function fill(element, properties, children) {
 const asNode = (child) => (child instanceof Node ? child : String(child));
 
 /**
- * An element of HTML.
+ * Creates an HTML element.
  * @template {keyof HTMLElementTagNameMap} Tag
  * @param {Tag} tag
  * @param {Properties} [properties]
@@ -39,12 +39,12 @@ const asNode = (child) => (child instanceof Node ? child : String(child));
  */
 export function h(tag, properties = {}, ...children) {
   const element = document.createElement(tag);
-  fill(element, properties, children);
+  populate(element, properties, children);
   return element;
 }
 
 /**
- * An element of SVG.
+ * Creates an SVG element.
  * @template {keyof SVGElementTagNameMap} Tag
  * @param {Tag} tag
  * @param {Properties} [properties]
@@ -52,14 +52,16 @@ export function h(tag, properties = {}, ...children) {
  * @returns {SVGElementTagNameMap[Tag]}
  */
 export function svg(tag, properties = {}, ...children) {
-  const element = /** @type {SVGElementTagNameMap[Tag]} */ (document.createElementNS(SVG, tag));
-  fill(element, properties, children);
+  const element = /** @type {SVGElementTagNameMap[Tag]} */ (
+    document.createElementNS(SVG_NAMESPACE, tag)
+  );
+  populate(element, properties, children);
   return element;
 }
 
 /**
- * Puts these in the place of what an element holds. Whoever had the focus on something in it
- * keeps it, if the same `id` is there again.
+ * Replaces an element's children. If a descendant had the focus, focuses the new element with the
+ * same `id`.
  * @param {Element} element
  * @param {Child[]} children
  */
@@ -75,31 +77,31 @@ export function replace(element, ...children) {
 }
 
 /**
- * The same for what is asked for again and again. What looks the same is left alone, so that
- * nobody who reads it loses their place.
+ * Replaces an element's children only if they differ, so that polling does not reset the user's
+ * reading position.
  * @param {Element} element
  * @param {Child[]} children
  */
-export function refresh(element, ...children) {
+export function replaceIfChanged(element, ...children) {
   const next = h('div', {}, ...children);
   const old = [...element.childNodes];
   const isSame =
     old.length === next.childNodes.length &&
-    old.every((child, place) => child.isEqualNode(next.childNodes[place] ?? null));
+    old.every((child, index) => child.isEqualNode(next.childNodes[index] ?? null));
   if (!isSame) replace(element, ...next.childNodes);
 }
 
 /**
- * @typedef {{ title: string, number?: boolean, wide?: boolean }} Column `wide`: its cells take the
- *   whole line on a narrow screen
+ * @typedef {{ title: string, number?: boolean, wide?: boolean }} Column a `wide` column spans the
+ *   full row on narrow screens
  */
 
 /**
- * A table that becomes a list of cards on a narrow screen. Its roles are said in full, since
- * browsers forget them when the layout is no table any more.
- * @param {string} label what the table is about, for those who do not see it
+ * Creates a table that collapses into cards on narrow screens. The ARIA roles are explicit because
+ * browsers drop the implicit ones when CSS changes the table layout.
+ * @param {string} label the table's accessible name
  * @param {Column[]} columns
- * @param {Child[][]} rows the first cell names its row
+ * @param {Child[][]} rows the first cell of each row is its header
  * @param {Properties} [properties]
  */
 export function table(label, columns, rows, properties = {}) {
@@ -107,11 +109,11 @@ export function table(label, columns, rows, properties = {}) {
     h('th', { role: 'columnheader', scope: 'col', class: column.number && 'number' }, column.title),
   );
   const body = rows.map((cells) => {
-    const row = cells.map((cell, place) => {
-      const column = columns[place] ?? { title: '' };
+    const row = cells.map((cell, index) => {
+      const column = columns[index] ?? { title: '' };
       const classes = [column.number && 'number', column.wide && 'wide'].filter(Boolean).join(' ');
       const shared = { class: classes || null, 'data-title': column.title };
-      return place === 0
+      return index === 0
         ? h('th', { role: 'rowheader', scope: 'row', ...shared }, cell)
         : h('td', { role: 'cell', ...shared }, cell);
     });
@@ -126,20 +128,22 @@ export function table(label, columns, rows, properties = {}) {
 }
 
 /**
- * Terms and what they are.
- * @param {[string, Child][]} pairs those without a value are left out
+ * Creates a definition list.
+ * @param {[string, Child][]} pairs pairs with an empty value are omitted
  */
-export function facts(pairs) {
-  const said = pairs.filter(([, value]) => value !== null && value !== undefined && value !== '');
+export function definitionList(pairs) {
+  const nonEmpty = pairs.filter(
+    ([, value]) => value !== null && value !== undefined && value !== '',
+  );
   return h(
     'dl',
     { class: 'facts' },
-    ...said.map(([term, value]) => h('div', {}, h('dt', {}, term), h('dd', {}, value))),
+    ...nonEmpty.map(([term, value]) => h('div', {}, h('dt', {}, term), h('dd', {}, value))),
   );
 }
 
 /**
- * A field with its label and, if it needs one, a hint.
+ * Creates a labelled form field with optional help text.
  * @param {string} label
  * @param {HTMLElement} input must have an `id`
  * @param {Child} [hint]
@@ -157,22 +161,22 @@ export function field(label, input, hint) {
 }
 
 /**
- * A state in a word, with a sign of its own: never by its colour alone.
- * @param {'good' | 'warn' | 'bad' | 'idle'} mood
- * @param {string} word
+ * Creates a status badge. Each severity has its own icon, so colour is never the only cue.
+ * @param {'good' | 'warn' | 'bad' | 'idle'} severity
+ * @param {string} label
  */
-export function state(mood, word) {
-  const signs = { good: '●', warn: '▲', bad: '✕', idle: '○' };
+export function statusBadge(severity, label) {
+  const icons = { good: '●', warn: '▲', bad: '✕', idle: '○' };
   return h(
     'span',
-    { class: `state ${mood}` },
-    h('span', { 'aria-hidden': 'true', class: 'sign' }, signs[mood]),
-    word,
+    { class: `state ${severity}` },
+    h('span', { 'aria-hidden': 'true', class: 'sign' }, icons[severity]),
+    label,
   );
 }
 
 /**
- * Tells those who do not see the page what changed.
+ * Announces a message to screen readers.
  * @param {string} text
  */
 export function announce(text) {

@@ -1,44 +1,52 @@
 /**
- * The items of a table: page by page, of one partition key, or by how their keys begin.
+ * The Items tab: paginated scans, queries by partition key, and key prefix search.
  */
-import { ask, isCancelled, lines, pathOf } from './api.js';
-import { announce, field, h, replace, state, table } from './dom.js';
+import { fetchJson, isCancelled, streamJsonLines, apiPath } from './api.js';
+import { announce, field, h, replace, statusBadge, table } from './dom.js';
 import { tableHeading } from './tables.js';
-import { counted, key, keysOf, keyText, number, segment, time } from './text.js';
-import { address, attempt, failure, itemAddress } from './ui.js';
+import {
+  pluralize,
+  renderKey,
+  itemKeys,
+  keyText,
+  formatNumber,
+  encodeKey,
+  renderTime,
+} from './text.js';
+import { routeUrl, runOrShowError, renderError, itemUrl } from './ui.js';
 import { preview } from './value.js';
-import { takesOperations, transact, writeAnew } from './write.js';
+import { usesDataType, openTransactionDialog, openCreateDialog } from './write.js';
 
 /** @typedef {import('./types.js').Item} Item */
 /** @typedef {import('./types.js').Page} Page */
 /** @typedef {import('./types.js').Table} Table */
 /** @typedef {import('./ui.js').View} View */
 
-/** Items on a page: two screens of a phone, and little to send when values are large. */
-const PAGE_ITEMS = 50;
-/** How many keys a search shows before it stops: who wants more knows more of the key. */
-const MAX_FOUND = 200;
-/** How often a search tells how far it is: faster than that nobody reads. */
-const TELL_MS = 250;
+/** Items per page. Kept small for mobile screens and for tables with large values. */
+const PAGE_SIZE = 50;
+/** A prefix search stops after this many matches. */
+const MAX_SEARCH_RESULTS = 200;
+/** The minimum interval between progress updates during a search. */
+const PROGRESS_INTERVAL_MS = 250;
 
 /**
  * @param {string} name
  * @param {Item} item
  */
-export function link(name, item) {
-  const keys = keysOf(item);
-  const shown = keys.flatMap((one, place) => [
-    place > 0 && h('span', { class: 'muted' }, ' / '),
-    key(one),
+export function itemLink(name, item) {
+  const keys = itemKeys(item);
+  const keyParts = keys.flatMap((part, index) => [
+    index > 0 && h('span', { class: 'muted' }, ' / '),
+    renderKey(part),
   ]);
-  return h('a', { href: itemAddress(name, keys) }, ...shown);
+  return h('a', { href: itemUrl(name, keys) }, ...keyParts);
 }
 
 /** @param {Item} item */
-export function valueOf(item) {
-  if (item.deleted) return h('span', { class: 'muted' }, item.expired ? 'ended' : 'deleted');
+export function renderItemPreview(item) {
+  if (item.deleted) return h('span', { class: 'muted' }, item.expired ? 'expired' : 'deleted');
   if (item.conflict)
-    return state('warn', `${counted(item.conflict.length, 'version')} in conflict`);
+    return statusBadge('warn', `${pluralize(item.conflict.length, 'sibling')} in conflict`);
   return preview(item);
 }
 
@@ -46,149 +54,154 @@ export function valueOf(item) {
  * @param {string} name
  * @param {Item[]} items
  */
-export function list(name, items) {
+export function itemsTable(name, items) {
   const columns = [
     { title: 'Key' },
     { title: 'Value', wide: true },
-    { title: 'Versions', number: true },
-    { title: 'Written', number: true },
+    { title: 'Siblings', number: true },
+    { title: 'Last modified', number: true },
   ];
   const rows = items.map((item) => [
-    link(name, item),
-    valueOf(item),
-    number(item.siblings ?? 1),
-    time(item.written_at, { distance: false }),
+    itemLink(name, item),
+    renderItemPreview(item),
+    formatNumber(item.siblings ?? 1),
+    renderTime(item.written_at, { distance: false }),
   ]);
-  return table(`Items of ${name}`, columns, rows, { class: 'items' });
+  return table(`Items in ${name}`, columns, rows, { class: 'items' });
 }
 
 /**
- * How much is on a page, in words.
+ * Returns the caption for a page of items, such as "50 items (more available)."
  * @param {View} view
  * @param {Item[]} items
  * @param {string | null} next
  */
-function size({ query }, items, next) {
-  const wanted = query.get('of');
-  const which = wanted === null ? '' : ` of ${keyText(wanted)}`;
-  if (items.length === 0) return `No items${which}${query.get('cursor') ? ' on this page' : ''}.`;
-  const rest = next ? ', and more follow' : query.get('cursor') ? ', the last ones' : '';
-  return `${counted(items.length, 'item')}${which}${rest}.`;
+function pageCaption({ query }, items, next) {
+  const partitionKey = query.get('of');
+  const scope = partitionKey === null ? '' : ` with partition key ${keyText(partitionKey)}`;
+  if (items.length === 0) return `No items${scope}${query.get('cursor') ? ' on this page' : ''}.`;
+  const rest = next ? ' (more available)' : query.get('cursor') ? ' (last page)' : '';
+  return `${pluralize(items.length, 'item')}${scope}${rest}.`;
 }
 
 /**
- * One page, as the address says.
+ * Shows the page of items that the URL selects.
  * @param {View} view
  * @param {Table} definition
- * @param {Element} place
+ * @param {Element} container
  */
-async function showPage(view, { name }, place) {
+async function showPage(view, { name }, container) {
   const { path, query, signal } = view;
-  const wanted = query.get('of');
-  const source = wanted === null ? `${pathOf(name)}/items` : pathOf(name, [wanted]);
-  // This one is percent-encoded bytes, in which a plus is a plus.
+  const partitionKey = query.get('of');
+  const source = partitionKey === null ? `${apiPath(name)}/items` : apiPath(name, [partitionKey]);
+  // The prefix is already percent-encoded, and a `+` in it is literal.
   const prefix = query.get('prefix');
-  const more = wanted !== null && prefix ? `&prefix=${prefix}` : '';
+  const prefixParam = partitionKey !== null && prefix ? `&prefix=${prefix}` : '';
   /** @type {Item[]} */
   const items = [];
   let next = query.get('cursor');
-  const words = h('p', { class: 'muted' });
+  const message = h('p', { class: 'muted' });
   const rows = h('div');
-  replace(place, words, rows);
-  // A node that is busy, or finds much that was deleted, answers with less than it was asked for.
+  replace(container, message, rows);
+  // A node returns a short page if it is busy or skips many tombstones, so keep fetching.
   do {
     const cursor = next ? `&cursor=${next}` : '';
-    const limit = PAGE_ITEMS - items.length;
+    const limit = PAGE_SIZE - items.length;
     /** @type {Page} */
-    const page = await ask(`${source}?limit=${limit}${cursor}${more}`, { signal });
+    const page = await fetchJson(`${source}?limit=${limit}${cursor}${prefixParam}`, { signal });
     items.push(...page.items);
     next = page.cursor;
-    words.textContent = `${counted(items.length, 'item')} so far…`;
-    if (page.items.length > 0) replace(rows, list(name, items));
-  } while (next && items.length < PAGE_ITEMS);
-  words.textContent = size(view, items, next);
-  announce(words.textContent);
-  const same = { of: wanted, prefix };
-  const here = ['tables', path[1] ?? ''];
-  place.append(
+    message.textContent = `${pluralize(items.length, 'item')} so far…`;
+    if (page.items.length > 0) replace(rows, itemsTable(name, items));
+  } while (next && items.length < PAGE_SIZE);
+  message.textContent = pageCaption(view, items, next);
+  announce(message.textContent);
+  const filters = { of: partitionKey, prefix };
+  const route = ['tables', path[1] ?? ''];
+  container.append(
     h(
       'nav',
       { class: 'pages', 'aria-label': 'Pages' },
-      query.get('cursor') && h('a', { href: address(here, same) }, 'First page'),
-      next && h('a', { href: address(here, { ...same, cursor: next }) }, 'Next page'),
+      query.get('cursor') && h('a', { href: routeUrl(route, filters) }, 'First page'),
+      next && h('a', { href: routeUrl(route, { ...filters, cursor: next }) }, 'Next page'),
     ),
   );
 }
 
 /**
- * Looks through the whole table for keys that begin like this: the cluster has no index of them.
+ * Scans the entire table for partition keys with a prefix, since no index covers them.
  * @param {View} view
  * @param {Table} definition
- * @param {Element} place
- * @param {string} beginning
+ * @param {Element} container
+ * @param {string} prefix
  */
-async function search({ signal }, { name }, place, beginning) {
+async function search({ signal }, { name }, container, prefix) {
   const controller = new AbortController();
   signal.addEventListener('abort', () => controller.abort());
-  const told = h('p', { role: 'status' }, 'Looking through the keys…');
-  const found = h('ul', { class: 'plain found', 'aria-label': 'Keys found' });
+  const status = h('p', { role: 'status' }, 'Scanning keys…');
+  const results = h('ul', { class: 'Matching keys', 'aria-label': 'Keys found' });
   const stop = h('button', { onclick: () => controller.abort() }, 'Stop');
-  replace(place, h('div', { class: 'line' }, told, stop), found);
-  let seen = 0;
-  let toldAt = 0;
+  replace(container, h('div', { class: 'line' }, status, stop), results);
+  let scannedCount = 0;
+  let updatedAt = 0;
   let cursor = /** @type {string | null} */ ('');
-  const count = () => `${counted(found.children.length, 'key')} found among ${number(seen)}`;
-  const end = (/** @type {string} */ words) => {
-    told.textContent = `${count()}${words}`;
+  const progressText = () =>
+    `${pluralize(results.children.length, 'key')} found, ${formatNumber(scannedCount)} scanned`;
+  const finish = (/** @type {string} */ message) => {
+    status.textContent = `${progressText()}${message}`;
     stop.remove();
-    // They came in the order of the ring.
-    const names = [...found.children].map((one) => ({ one, name: one.textContent ?? '' }));
+    // The scan returns keys in ring order, so sort them for display.
+    const names = [...results.children].map((element) => ({
+      element,
+      name: element.textContent ?? '',
+    }));
     names.sort((left, right) => (left.name < right.name ? -1 : 1));
-    found.append(...names.map(({ one }) => one));
+    results.append(...names.map(({ element }) => element));
   };
   try {
     while (cursor !== null) {
-      const more = cursor ? `&cursor=${cursor}` : '';
-      const path = `${pathOf(name)}/items?keys_only=true&background=true${more}`;
-      for await (const line of lines(path, { signal: controller.signal })) {
+      const cursorParam = cursor ? `&cursor=${cursor}` : '';
+      const path = `${apiPath(name)}/items?keys_only=true&background=true${cursorParam}`;
+      for await (const line of streamJsonLines(path, { signal: controller.signal })) {
         if (line.cursor !== undefined) {
           cursor = line.cursor;
           continue;
         }
-        seen += 1;
-        if (line.partition_key?.startsWith(beginning)) found.append(h('li', {}, link(name, line)));
-        if (found.children.length >= MAX_FOUND) {
-          end('. There may be more: say more of the key.');
+        scannedCount += 1;
+        if (line.partition_key?.startsWith(prefix))
+          results.append(h('li', {}, itemLink(name, line)));
+        if (results.children.length >= MAX_SEARCH_RESULTS) {
+          finish('. Result limit reached; use a longer prefix.');
           return;
         }
-        if (performance.now() - toldAt > TELL_MS) {
-          toldAt = performance.now();
-          told.textContent = `${count()} so far…`;
+        if (performance.now() - updatedAt > PROGRESS_INTERVAL_MS) {
+          updatedAt = performance.now();
+          status.textContent = `${progressText()} so far…`;
         }
       }
     }
-    end('.');
+    finish('.');
   } catch (error) {
     if (signal.aborted) return;
-    end(isCancelled(error) ? ' until you stopped.' : ' until it failed.');
-    if (!isCancelled(error)) place.append(failure(error, 'The search did not end'));
+    finish(isCancelled(error) ? ' (stopped).' : ' (failed).');
+    if (!isCancelled(error)) container.append(renderError(error, 'Search failed'));
   }
 }
 
 /**
- * What leads to items: a key, or how keys begin.
+ * Renders the form for finding items by key or key prefix.
  * @param {View} view
  * @param {Table} definition
  */
-function finder({ query, path }, { name, sort_keys: isSorted }) {
-  const here = ['tables', path[1] ?? ''];
-  const wanted = query.get('of');
+function renderSearchForm({ query, path }, { name, sort_keys: hasSortKeys }) {
+  const route = ['tables', path[1] ?? ''];
+  const partitionKey = query.get('of');
   const input = h('input', {
     id: 'key-input',
     autocomplete: 'off',
     autocapitalize: 'off',
     spellcheck: 'false',
-    value: wanted === null ? query.get('begins') : keyText(wanted),
+    value: partitionKey === null ? query.get('begins') : keyText(partitionKey),
   });
   const sortInput = h('input', {
     id: 'prefix-input',
@@ -199,21 +212,21 @@ function finder({ query, path }, { name, sort_keys: isSorted }) {
   });
   const open = (/** @type {Event} */ event) => {
     event.preventDefault();
-    const chosen = segment(input.value);
-    location.hash = isSorted
-      ? address(here, { of: chosen, prefix: segment(sortInput.value) })
-      : itemAddress(name, [chosen]);
+    const encodedKey = encodeKey(input.value);
+    location.hash = hasSortKeys
+      ? routeUrl(route, { of: encodedKey, prefix: encodeKey(sortInput.value) })
+      : itemUrl(name, [encodedKey]);
   };
   const find = () => {
-    location.hash = address(here, { begins: input.value });
+    location.hash = routeUrl(route, { begins: input.value });
   };
   return h(
     'form',
     { class: 'line', role: 'search', onsubmit: open },
-    field(isSorted ? 'Partition key' : 'Key', input),
-    isSorted && field('Sort keys that begin with', sortInput),
-    h('button', { type: 'submit' }, isSorted ? 'List its items' : 'Open'),
-    h('button', { type: 'button', onclick: find }, 'Find keys that begin so'),
+    field(hasSortKeys ? 'Partition key' : 'Key', input),
+    hasSortKeys && field('Sort key prefix', sortInput),
+    h('button', { type: 'submit' }, hasSortKeys ? 'Query' : 'Open'),
+    h('button', { type: 'button', onclick: find }, 'Search by key prefix'),
   );
 }
 
@@ -221,39 +234,40 @@ function finder({ query, path }, { name, sort_keys: isSorted }) {
 export function showItems(view) {
   const { main, path, query, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
-  const place = h('div', {}, h('p', { class: 'muted' }, 'Reading items…'));
-  const above = h('div');
-  replace(main, tableHeading(name, 'Items'), above, place);
-  void attempt(place, 'The items were not read', async () => {
-    const definition = await definitionOf(name, signal);
-    const isDataType = await takesOperations(definition, signal);
+  const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
+  const toolbar = h('div');
+  replace(main, tableHeading(name, 'Items'), toolbar, container);
+  void runOrShowError(container, 'Failed to load items', async () => {
+    const definition = await fetchTableDefinition(name, signal);
+    const isDataType = await usesDataType(definition, signal);
     const create =
       definition.api !== 'dynamodb' &&
       h(
         'div',
         { class: 'buttons' },
-        h('button', { onclick: () => writeAnew(definition, isDataType) }, 'Write an item…'),
+        h('button', { onclick: () => openCreateDialog(definition, isDataType) }, 'Create item…'),
         definition.consistency === 'strict' &&
-          h('button', { onclick: () => transact(definition) }, 'Send a transaction…'),
+          h('button', { onclick: () => openTransactionDialog(definition) }, 'Run transaction…'),
       );
-    replace(above, h('div', { class: 'apart' }, finder(view, definition), create));
-    const beginning = query.get('begins');
-    if (beginning) await search(view, definition, place, beginning);
-    else await showPage(view, definition, place);
+    replace(toolbar, h('div', { class: 'apart' }, renderSearchForm(view, definition), create));
+    const prefix = query.get('begins');
+    if (prefix) await search(view, definition, container, prefix);
+    else await showPage(view, definition, container);
   });
 }
 
 /**
- * A table's definition, or what can be known of it with a key that may not observe.
+ * Fetches a table's definition. Without the `observe` permission, infers a partial definition from
+ * the first item.
  * @param {string} name
  * @param {AbortSignal} signal
  * @returns {Promise<Table>}
  */
-export async function definitionOf(name, signal) {
-  const response = await ask(pathOf(name), { signal, fine: [403] });
+export async function fetchTableDefinition(name, signal) {
+  const response = await fetchJson(apiPath(name), { signal, allowedStatuses: [403] });
   if (response.name) return response;
-  const path = `${pathOf(name)}/items?limit=1&keys_only=true`;
+  const path = `${apiPath(name)}/items?limit=1&keys_only=true`;
   /** @type {Partial<Page>} */
-  const { items: [first] = [] } = await ask(path, { signal, fine: [403] });
-  return { name, sort_keys: first ? keysOf(first).length > 1 : false };
+  const { items: [first] = [] } = await fetchJson(path, { signal, allowedStatuses: [403] });
+  return { name, sort_keys: first ? itemKeys(first).length > 1 : false };
 }

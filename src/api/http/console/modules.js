@@ -1,70 +1,78 @@
 /**
- * One module: how it fares, which versions there are, and the way back to an earlier one.
+ * The page for a single module: health, version history and rollback.
  */
-import { ask, isCancelled, tell } from './api.js';
-import { announce, facts, h, refresh, replace, state, table } from './dom.js';
-import { harmOf, lawsOf } from './dry-run.js';
-import { bytes, counted, digest, number, plain, time } from './text.js';
+import { fetchJson, isCancelled, sendJson } from './api.js';
 import {
-  address,
-  confirm,
-  failure,
+  announce,
+  definitionList,
+  h,
+  replaceIfChanged,
+  replace,
+  statusBadge,
+  table,
+} from './dom.js';
+import { renderImpact, renderLawStatus } from './dry-run.js';
+import { formatBytes, pluralize, digest, formatNumber, renderText, renderTime } from './text.js';
+import {
+  routeUrl,
+  confirmAction,
+  renderError,
   heading,
-  isFinal,
-  repeat,
+  isPermanentError,
+  poll,
   section,
-  tableAddress,
+  tableUrl,
 } from './ui.js';
 
 /** @typedef {import('./types.js').Health} Health */
 /** @typedef {import('./types.js').Module} Module */
 /** @typedef {import('./ui.js').View} View */
 
-/** How often a module is looked at: soon enough to take a bad one back. */
+/** The polling interval, short enough to notice a bad version and roll it back quickly. */
 const POLL_MS = 3_000;
 
 /**
- * How often it failed. To refuse a value is no failure.
+ * Returns the module's failure count, excluding values that it rejected.
  *
  * @param {Health} health
  */
-export function failuresOf({ failures, refusals = 0 }) {
+export function failureCount({ failures, refusals = 0 }) {
   return failures - refusals;
 }
 
 /** @param {Health} health */
-function healthOf(health) {
-  const failures = failuresOf(health);
-  const {
-    folds,
-    refusals = 0,
-    failing_items: items,
-    spared,
-    last_failure: last,
-  } = health;
+function renderHealth(health) {
+  const failures = failureCount(health);
+  const { folds, refusals = 0, failing_items: items, spared, last_failure: last } = health;
   const regressed = health.regressed_items ?? 0;
-  const mood = health.quarantined_since
-    ? state('bad', 'In quarantine: clients get all versions unfolded')
+  const badge = health.quarantined_since
+    ? statusBadge('bad', 'Quarantined: reads return unmerged siblings')
     : regressed > 0
-      ? state('bad', `Refuses ${counted(regressed, 'item')} that another version takes`)
-    : failures > 0
-      ? state('warn', 'It has failed')
-      : state('good', 'No failures');
+      ? statusBadge('bad', `Rejects ${pluralize(regressed, 'item')} that another version accepts`)
+      : failures > 0
+        ? statusBadge('warn', 'Some calls have failed')
+        : statusBadge('good', 'No failures');
   return h(
     'div',
     {},
-    h('div', { class: 'lead' }, mood),
-    facts([
-      ['Folds', number(folds)],
-      ['Failures', number(failures)],
-      ['Values refused', number(refusals)],
-      ['Items that wait', number(items)],
-      ['Requests spared', number(spared)],
-      ['Last failure', last && h('span', {}, time(last.at), ' ', plain(last.error))],
+    h('div', { class: 'lead' }, badge),
+    definitionList([
+      ['Merges', formatNumber(folds)],
+      ['Failures', formatNumber(failures)],
+      ['Rejected values', formatNumber(refusals)],
+      ['Failing items', formatNumber(items)],
+      ['Skipped calls', formatNumber(spared)],
+      ['Last failure', last && h('span', {}, renderTime(last.at), ' ', renderText(last.error))],
       [
-        'Refused last of those',
+        'Last regression',
         health.last_regression &&
-          h('span', {}, plain(health.last_regression.item), ' ', plain(health.last_regression.error)),
+          h(
+            'span',
+            {},
+            renderText(health.last_regression.item),
+            ' ',
+            renderText(health.last_regression.error),
+          ),
       ],
     ]),
   );
@@ -76,51 +84,51 @@ function versionsTable(module) {
     { title: 'Version' },
     { title: 'Uploaded', number: true },
     { title: 'Size', number: true },
-    { title: 'Laws', wide: true },
-    { title: 'State' },
+    { title: 'Law check', wide: true },
+    { title: 'Status' },
   ];
-  const rows = module.versions.map((one) => {
+  const rows = module.versions.map((version) => {
     const makeCurrent = () =>
-      confirm({
-        title: 'Make this version current?',
-        words: [
+      confirmAction({
+        title: 'Roll back to this version?',
+        content: [
           h(
             'p',
             {},
-            digest(one.digest),
-            ` folds ${module.tables.join(', ') || 'no table'} from then on, on all nodes.`,
+            digest(version.digest),
+            ` will become the current version on all nodes. Affected tables: ${module.tables.join(', ') || 'none'}.`,
           ),
           h(
             'p',
             { class: 'muted' },
-            'What the present one folded before a write stays as it was stored.',
+            'Merge results that have already been stored are not reverted.',
           ),
         ],
-        verb: 'Make it current',
-        what: 'The version was not changed',
-        explain: harmOf,
-        act: async (signal, isConfirmed) => {
+        submitLabel: 'Roll back',
+        errorTitle: 'Failed to roll back',
+        explain: renderImpact,
+        action: async (signal, isConfirmed) => {
           const name = encodeURIComponent(module.name);
           const path = `v1/reconcilers/${name}/rollback${isConfirmed ? `?confirm=${name}` : ''}`;
-          await tell('POST', path, { digest: one.digest }, signal);
-          announce('The earlier version is current.');
+          await sendJson('POST', path, { digest: version.digest }, signal);
+          announce('Module rolled back.');
           window.dispatchEvent(new Event('hashchange'));
         },
       });
     return [
-      digest(one.digest),
-      one.uploaded_at ? time(one.uploaded_at, { distance: false }) : 'built in',
-      bytes(one.size_bytes),
-      lawsOf(one.laws),
-      one.current
-        ? state('good', 'current')
+      digest(version.digest),
+      version.uploaded_at ? renderTime(version.uploaded_at, { distance: false }) : 'built in',
+      formatBytes(version.size_bytes),
+      renderLawStatus(version.laws),
+      version.current
+        ? statusBadge('good', 'current')
         : h(
             'button',
             {
-              'aria-label': `Roll back to this… (${one.digest.slice(7, 19)})`,
+              'aria-label': `Roll back… (${version.digest.slice(7, 19)})`,
               onclick: makeCurrent,
             },
-            'Roll back to this…',
+            'Roll back…',
           ),
     ];
   });
@@ -130,66 +138,71 @@ function versionsTable(module) {
 /** @param {View} view */
 export function showModule({ main, path, signal }) {
   const name = decodeURIComponent(path[1] ?? '');
-  const about = h('div', {}, h('p', { class: 'muted' }, 'Reading the module…'));
+  const overview = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const health = h('div');
   const versions = h('div');
   const problem = h('div');
-  const crumbs = h(
+  const breadcrumbs = h(
     'p',
     { class: 'crumbs' },
-    h('a', { href: address(['playground']) }, 'Playground'),
+    h('a', { href: routeUrl(['modules']) }, 'Modules'),
     ' /',
   );
-  replace(main, crumbs, heading(plain(name)), problem, about, health, versions);
-  let seen = '';
-  void repeat(signal, POLL_MS, async () => {
+  replace(main, breadcrumbs, heading(renderText(name)), problem, overview, health, versions);
+  let renderedFingerprint = '';
+  void poll(signal, POLL_MS, async () => {
     try {
       /** @type {Module} */
-      const module = await ask(`v1/reconcilers/${encodeURIComponent(name)}`, { signal });
+      const module = await fetchJson(`v1/reconcilers/${encodeURIComponent(name)}`, { signal });
       replace(problem);
-      const links = module.tables.flatMap((one, place) => [
-        place > 0 && ', ',
-        h('a', { href: tableAddress(one) }, plain(one)),
+      const links = module.tables.flatMap((tableName, index) => [
+        index > 0 && ', ',
+        h('a', { href: tableUrl(tableName) }, renderText(tableName)),
       ]);
-      refresh(
-        about,
-        module.summary && h('p', {}, plain(module.summary)),
-        h('p', {}, ...(links.length > 0 ? ['Folds ', ...links, '.'] : ['No table uses it.'])),
+      replaceIfChanged(
+        overview,
+        module.summary && h('p', {}, renderText(module.summary)),
+        h(
+          'p',
+          {},
+          ...(links.length > 0 ? ['Used by ', ...links, '.'] : ['Not used by any table.']),
+        ),
         h(
           'p',
           {},
           h(
             'a',
-            { href: address(['playground'], { module: name, table: module.tables[0] }) },
-            'Try it on a table',
+            { href: routeUrl(['modules'], { module: name, table: module.tables[0] }) },
+            'Start a dry run',
           ),
         ),
       );
-      if (module.health) refresh(health, section('On this node', healthOf(module.health)));
-      // These have buttons, and change only when somebody changes them.
-      const now = JSON.stringify([
+      if (module.health)
+        replaceIfChanged(health, section('Health on this node', renderHealth(module.health)));
+      // These sections contain buttons, so re-render them only when the versions change.
+      const fingerprint = JSON.stringify([
         module.digest,
-        module.versions.map((one) => one.digest),
+        module.versions.map((version) => version.digest),
         module.history.length,
       ]);
-      if (now === seen) return true;
-      seen = now;
+      if (fingerprint === renderedFingerprint) return true;
+      renderedFingerprint = fingerprint;
       const history = [...module.history]
         .reverse()
-        .map(({ at, deed, digest: which, node }) =>
-          h('li', {}, time(at), ` ${deed} `, digest(which), ` through ${node}`),
+        .map(({ at, deed: action, digest: versionDigest, node }) =>
+          h('li', {}, renderTime(at), ` ${action} `, digest(versionDigest), ` via ${node}`),
         );
       replace(
         versions,
         section('Versions', versionsTable(module)),
-        history.length > 0 && section('What was done', h('ol', { class: 'plain' }, ...history)),
+        history.length > 0 && section('History', h('ol', { class: 'plain' }, ...history)),
       );
     } catch (error) {
       if (!isCancelled(error) && problem.childElementCount === 0) {
-        replace(about);
-        replace(problem, failure(error, 'The module was not read'));
+        replace(overview);
+        replace(problem, renderError(error, 'Failed to load the module'));
       }
-      return !isFinal(error);
+      return !isPermanentError(error);
     }
     return true;
   });

@@ -1,54 +1,54 @@
 /**
- * What all views are made of: problems, dialogs, and asking again while somebody looks.
+ * Building blocks shared by all views: URLs, error messages, dialogs and polling.
  */
 import { access, isCancelled, nodes, Problem } from './api.js';
-import { announce, field, h, replace, state } from './dom.js';
+import { announce, field, h, replace, statusBadge } from './dom.js';
 
 /** @typedef {import('./dom.js').Child} Child */
 
 /**
- * A view in the making.
+ * The context that the router passes to a view.
  * @typedef {{
  *   main: HTMLElement, path: string[], query: URLSearchParams, signal: AbortSignal,
- * }} View `signal` ends when the reader goes elsewhere
+ * }} View `signal` is aborted when the user navigates away
  */
 
-/** Something that the reader typed will not do. */
-export class Mistake extends Error {}
+/** Invalid user input. */
+export class InputError extends Error {}
 
 /**
- * An address in this page.
- * @param {string[]} path segments, encoded already
+ * Builds the URL fragment for a console route.
+ * @param {string[]} path percent-encoded path segments
  * @param {{ [name: string]: string | null | undefined }} [query]
  */
-export function address(path, query = {}) {
-  const said = new URLSearchParams();
-  for (const [name, value] of Object.entries(query)) if (value) said.set(name, value);
-  const text = said.toString();
+export function routeUrl(path, query = {}) {
+  const params = new URLSearchParams();
+  for (const [name, value] of Object.entries(query)) if (value) params.set(name, value);
+  const text = params.toString();
   return `#/${path.join('/')}${text ? `?${text}` : ''}`;
 }
 
 /** @param {string} name */
-export const tableAddress = (name) => address(['tables', encodeURIComponent(name)]);
+export const tableUrl = (name) => routeUrl(['tables', encodeURIComponent(name)]);
 
 /**
  * @param {string} table
  * @param {string[]} keys
  */
-export const itemAddress = (table, keys) =>
-  address(['tables', encodeURIComponent(table), 'items', ...keys]);
+export const itemUrl = (table, keys) =>
+  routeUrl(['tables', encodeURIComponent(table), 'items', ...keys]);
 
 /**
- * The heading of a view, where the focus goes when it opens.
+ * Creates a view's main heading, which receives the focus after navigation.
  * @param {Child} text
- * @param {...Child} beside
+ * @param {...Child} extras
  */
-export function heading(text, ...beside) {
-  return h('div', { class: 'heading' }, h('h1', { tabindex: '-1' }, text), ...beside);
+export function heading(text, ...extras) {
+  return h('div', { class: 'heading' }, h('h1', { tabindex: '-1' }, text), ...extras);
 }
 
 /**
- * A part of a view with its own heading.
+ * Creates a section with a heading.
  * @param {string} title
  * @param {...Child} children
  */
@@ -58,56 +58,66 @@ export function section(title, ...children) {
 }
 
 /**
- * A failure: what failed, why, and what to do.
+ * Renders an error with its cause and a suggested remedy.
  * @param {unknown} error
- * @param {string} what what was being done, like `The table was not read`
- * @param {() => void} [again]
+ * @param {string} errorTitle names the failed action, such as `Failed to load tables`
+ * @param {() => void} [retry]
  */
-export function failure(error, what, again) {
+export function renderError(error, errorTitle, retry) {
   const problem = error instanceof Problem ? error : null;
-  if (problem?.wantsKey && !access.key) {
-    // Nothing went wrong yet.
+  if (problem?.needsKey && !access.key) {
+    // The user has not entered a key yet, so show a prompt instead of an error.
     return h(
       'div',
-      { class: 'problem calm', role: 'alert' },
-      h('p', { class: 'what' }, 'This cluster asks for a key'),
-      h('p', {}, 'Whoever runs it makes one with ', h('code', {}, 'kinfold access create'), '.'),
-      h('button', { class: 'primary', onclick: askForKey }, 'Show a key…'),
+      { class: 'problem info', role: 'alert' },
+      h('p', { class: 'title' }, 'Authentication required'),
+      h(
+        'p',
+        {},
+        'An administrator can create an access key with ',
+        h('code', {}, 'kinfold access create'),
+        '.',
+      ),
+      h('button', { class: 'primary', onclick: openKeyDialog }, 'Enter access key…'),
     );
   }
-  const isOurs = !problem && !(error instanceof Mistake);
-  if (isOurs) console.error(error);
+  const isUnexpected = !problem && !(error instanceof InputError);
+  if (isUnexpected) console.error(error);
   const others = problem?.status === 0 ? nodes.others() : [];
   const box = h(
     'div',
     { class: 'problem', role: 'alert' },
-    h('p', { class: 'what' }, state('bad', what)),
-    h('p', { class: 'detail' }, isOurs ? String(error) : /** @type {Error} */ (error).message),
+    h('p', { class: 'title' }, statusBadge('bad', errorTitle)),
+    h(
+      'p',
+      { class: 'detail' },
+      isUnexpected ? String(error) : /** @type {Error} */ (error).message,
+    ),
     problem?.advice && h('p', {}, problem.advice),
   );
   if (others.length > 0) {
     const links = others.map(({ node, url }) => h('li', {}, h('a', { href: url }, `Node ${node}`)));
     box.append(h('ul', { class: 'inline', 'aria-label': 'Other nodes' }, ...links));
   }
-  if (problem?.wantsKey) box.append(h('button', { onclick: askForKey }, 'Show a key…'));
-  else if (again) box.append(h('button', { onclick: again }, 'Try again'));
+  if (problem?.needsKey) box.append(h('button', { onclick: openKeyDialog }, 'Enter access key…'));
+  else if (retry) box.append(h('button', { onclick: retry }, 'Retry'));
   return box;
 }
 
 /**
- * Does something that may fail, and shows that in this place if it does.
- * @param {Element} place
- * @param {string} what
- * @param {() => Promise<unknown>} work
+ * Runs a task. If it fails, shows the error and a retry button in `container`.
+ * @param {Element} container
+ * @param {string} errorTitle
+ * @param {() => Promise<unknown>} task
  */
-export async function attempt(place, what, work) {
+export async function runOrShowError(container, errorTitle, task) {
   try {
-    await work();
+    await task();
   } catch (error) {
     if (!isCancelled(error)) {
       replace(
-        place,
-        failure(error, what, () => void attempt(place, what, work)),
+        container,
+        renderError(error, errorTitle, () => void runOrShowError(container, errorTitle, task)),
       );
     }
   }
@@ -116,7 +126,7 @@ export async function attempt(place, what, work) {
 /**
  * @param {number} ms
  * @param {AbortSignal} signal
- * @returns {Promise<void>} at once when the signal ends
+ * @returns {Promise<void>} resolves early if the signal is aborted
  */
 export function wait(ms, signal) {
   return new Promise((resolve) => {
@@ -132,70 +142,69 @@ export function wait(ms, signal) {
 }
 
 /**
- * Waits until somebody may look at the page.
+ * Waits until the tab is visible or the signal is aborted.
  * @param {AbortSignal} signal
  * @returns {Promise<void>}
  */
-export function untilSeen(signal) {
+export function waitUntilVisible(signal) {
   return new Promise((resolve) => {
-    const look = () => {
+    const check = () => {
       if (document.hidden && !signal.aborted) return;
-      document.removeEventListener('visibilitychange', look);
-      signal.removeEventListener('abort', look);
+      document.removeEventListener('visibilitychange', check);
+      signal.removeEventListener('abort', check);
       resolve();
     };
-    document.addEventListener('visibilitychange', look);
-    signal.addEventListener('abort', look);
-    look();
+    document.addEventListener('visibilitychange', check);
+    signal.addEventListener('abort', check);
+    check();
   });
 }
 
 /**
- * Whether it is of no use to ask again: the node understood, and refuses.
+ * Returns whether an error is not worth retrying: any 4xx status except 429.
  * @param {unknown} error
  */
-export function isFinal(error) {
+export function isPermanentError(error) {
   return (
     error instanceof Problem && error.status >= 400 && error.status < 500 && error.status !== 429
   );
 }
 
 /**
- * Does this again and again while the view is there and the page is seen.
+ * Runs a task periodically until the signal is aborted, pausing while the tab is hidden.
  * @param {AbortSignal} signal
- * @param {number} everyMs
- * @param {() => Promise<boolean>} work deals with its own failures; false if it is of no use to
- *   go on
+ * @param {number} intervalMs
+ * @param {() => Promise<boolean>} task handles its own errors, and returns false to stop polling
  */
-export async function repeat(signal, everyMs, work) {
+export async function poll(signal, intervalMs, task) {
   while (!signal.aborted) {
-    if (!(await work())) return;
-    await wait(everyMs, signal);
-    await untilSeen(signal);
+    if (!(await task())) return;
+    await wait(intervalMs, signal);
+    await waitUntilVisible(signal);
   }
 }
 
 /**
- * A dialog. The browser keeps the focus in it, closes it on Escape, and gives the focus back.
+ * Opens a modal dialog. The browser traps the focus, closes it on Escape and restores the focus.
  * @param {string} title
- * @param {(close: () => void) => Child[]} fill
+ * @param {(close: () => void) => Child[]} renderContent
  * @param {() => void} [onclose]
  */
-export function dialog(title, fill, onclose) {
+export function dialog(title, renderContent, onclose) {
   const element = h('dialog', { 'aria-labelledby': 'dialog-title' });
   const close = () => element.close();
   const leave = () => close();
   element.append(
     h('h2', { id: 'dialog-title' }, title),
-    ...fill(close).filter((child) => child instanceof Node),
+    ...renderContent(close).filter((child) => child instanceof Node),
   );
   element.addEventListener('close', () => {
     window.removeEventListener('hashchange', leave);
     element.remove();
     onclose?.();
-    // What opened it may be gone by now.
-    const isLost = !document.activeElement || document.activeElement === document.body;
-    if (isLost) document.querySelector('h1')?.focus({ preventScroll: true });
+    // The element that opened the dialog may have been removed.
+    const isFocusLost = !document.activeElement || document.activeElement === document.body;
+    if (isFocusLost) document.querySelector('h1')?.focus({ preventScroll: true });
   });
   window.addEventListener('hashchange', leave);
   document.body.append(element);
@@ -204,15 +213,23 @@ export function dialog(title, fill, onclose) {
 }
 
 /**
- * Asks before something is done, and shows what came of it if it failed. Where the node finds that
- * it would do harm, it asks once more.
+ * Opens a dialog that runs an action on submit and shows any error. If the node responds with
+ * `needs_confirm`, the dialog asks for a second confirmation.
  * @param {{
- *   title: string, words: Child[], verb: string, what: string | (() => string), isDanger?: boolean,
- *   act: (signal: AbortSignal, isConfirmed: boolean) => Promise<unknown>,
+ *   title: string, content: Child[], submitLabel: string, errorTitle: string | (() => string), isDanger?: boolean,
+ *   action: (signal: AbortSignal, isConfirmed: boolean) => Promise<unknown>,
  *   explain?: (problem: Problem) => Child[],
- * }} plan `what` says that it failed, `explain` shows the harm
+ * }} options `explain` renders the impact that a `needs_confirm` error reports
  */
-export function confirm({ title, words, verb, what, isDanger = false, act, explain }) {
+export function confirmAction({
+  title,
+  content,
+  submitLabel,
+  errorTitle,
+  isDanger = false,
+  action,
+  explain,
+}) {
   const controller = new AbortController();
   let isWorking = false;
   let isConfirmed = false;
@@ -220,56 +237,65 @@ export function confirm({ title, words, verb, what, isDanger = false, act, expla
     title,
     (close) => {
       const outcome = h('div', { 'aria-live': 'polite' });
-      const go = h('button', { type: 'submit', class: isDanger ? 'danger' : 'primary' }, verb);
-      const askAgain = (/** @type {boolean} */ isHarm) => {
-        isConfirmed = isHarm;
-        go.textContent = isHarm ? `${verb} all the same` : verb;
-        go.className = isHarm || isDanger ? 'danger' : 'primary';
+      const submitButton = h(
+        'button',
+        { type: 'submit', class: isDanger ? 'danger' : 'primary' },
+        submitLabel,
+      );
+      const setConfirmation = (/** @type {boolean} */ needsConfirmation) => {
+        isConfirmed = needsConfirmation;
+        submitButton.textContent = needsConfirmation ? `${submitLabel} anyway` : submitLabel;
+        submitButton.className = needsConfirmation || isDanger ? 'danger' : 'primary';
       };
       const submit = async (/** @type {Event} */ event) => {
         event.preventDefault();
         if (isWorking) return;
         isWorking = true;
-        go.setAttribute('aria-disabled', 'true');
+        submitButton.setAttribute('aria-disabled', 'true');
         replace(outcome, h('p', { class: 'muted' }, 'Working…'));
         try {
-          await act(controller.signal, isConfirmed);
+          await action(controller.signal, isConfirmed);
           isWorking = false;
           close();
         } catch (error) {
-          const isHarm = explain && error instanceof Problem && error.code === 'needs_confirm';
-          if (isHarm) askAgain(true);
+          const needsConfirmation =
+            explain && error instanceof Problem && error.code === 'needs_confirm';
+          if (needsConfirmation) setConfirmation(true);
           if (!isCancelled(error)) {
-            const said = typeof what === 'string' ? what : what();
-            replace(outcome, failure(error, said), ...(isHarm ? explain(error) : []));
+            const message = typeof errorTitle === 'string' ? errorTitle : errorTitle();
+            replace(
+              outcome,
+              renderError(error, message),
+              ...(needsConfirmation ? explain(error) : []),
+            );
           }
         } finally {
           isWorking = false;
-          go.removeAttribute('aria-disabled');
+          submitButton.removeAttribute('aria-disabled');
         }
       };
       const buttons = h(
         'div',
         { class: 'buttons' },
-        go,
+        submitButton,
         h('button', { type: 'button', onclick: close }, 'Cancel'),
       );
-      // What is filled in now may do another harm.
-      const reset = () => askAgain(false);
-      return [h('form', { onsubmit: submit, oninput: reset }, ...words, outcome, buttons)];
+      // Changed input may have a different impact, so it must be confirmed again.
+      const reset = () => setConfirmation(false);
+      return [h('form', { onsubmit: submit, oninput: reset }, ...content, outcome, buttons)];
     },
     () => {
       controller.abort();
       if (!isWorking) return;
-      // It may have been done before it was stopped: the view shows what came of it.
-      announce('Stopped. It may be done all the same.');
+      // The request may have completed before it was aborted, so reload the view.
+      announce('Cancelled. The request may still have taken effect.');
       window.dispatchEvent(new Event('hashchange'));
     },
   );
 }
 
-/** Asks for the key that requests are to carry. */
-export function askForKey() {
+/** Opens the dialog for setting or clearing the access key. */
+export function openKeyDialog() {
   dialog('Access key', (close) => {
     const input = h('input', {
       id: 'access-key',
@@ -278,18 +304,18 @@ export function askForKey() {
       spellcheck: 'false',
       placeholder: 'kf_…',
     });
-    const use = (/** @type {string} */ key) => {
+    const setKey = (/** @type {string} */ key) => {
       access.key = key;
       close();
-      announce(key ? 'The key is used from now on.' : 'The key is forgotten.');
+      announce(key ? 'Access key saved.' : 'Access key cleared.');
       window.dispatchEvent(new Event('hashchange'));
       window.dispatchEvent(new Event('keychange'));
     };
     const submit = (/** @type {Event} */ event) => {
       event.preventDefault();
-      if (input.value.trim()) use(input.value.trim());
+      if (input.value.trim()) setKey(input.value.trim());
     };
-    const hint = 'Stays in this tab, and is forgotten when you close it. It is sent to this node.';
+    const hint = 'The key is sent only to this node and is cleared when you close the tab.';
     return [
       h(
         'form',
@@ -298,8 +324,8 @@ export function askForKey() {
         h(
           'div',
           { class: 'buttons' },
-          h('button', { type: 'submit', class: 'primary' }, 'Use this key'),
-          access.key && h('button', { type: 'button', onclick: () => use('') }, 'Forget the key'),
+          h('button', { type: 'submit', class: 'primary' }, 'Use key'),
+          access.key && h('button', { type: 'button', onclick: () => setKey('') }, 'Clear key'),
           h('button', { type: 'button', onclick: close }, 'Cancel'),
         ),
       ),
