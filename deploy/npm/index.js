@@ -1,16 +1,16 @@
-// Where the program is. It comes with the package that npm chose for this machine by `os` and `cpu`.
+// Locates the binary in the platform package that npm selected by `os` and `cpu`.
 
 import { createRequire } from "node:module";
 
-const machine = `${process.platform}-${process.arch}`;
+const platform = `${process.platform}-${process.arch}`;
 
-function find() {
+function findBinary() {
   try {
-    return createRequire(import.meta.url).resolve(`kinfold-server-${machine}/kinfold`);
+    return createRequire(import.meta.url).resolve(`kinfold-server-${platform}/kinfold`);
   } catch (cause) {
-    const reason = `kinfold-server has no program for ${machine}, or npm was told to omit optional packages`;
+    const reason = `kinfold-server found no binary for ${platform}: the platform is unsupported, or optional dependencies were omitted`;
     throw new Error(reason, { cause });
   }
 }
 
-export const program = find();
+export const program = findBinary();

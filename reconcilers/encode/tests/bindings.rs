@@ -1,9 +1,7 @@
-//! The SDK's bindings are what wit-bindgen makes of `wit/reconciler.wit`.
+//! Checks that the SDK's bindings match wit-bindgen's output for `wit/reconciler.wit`.
 //!
-//! Promises: a guest on the SDK compiles neither a generator nor a parser of
-//! WIT, because the bindings are committed; and they cannot fall behind the
-//! contract, because this test fails when they do. `KINFOLD_BLESS=1` writes them
-//! anew.
+//! The bindings are committed so that SDK users need not compile a generator or WIT parser. Set
+//! `KINFOLD_BLESS=1` to regenerate them.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
@@ -12,29 +10,27 @@ use wit_bindgen_core::wit_parser::Resolve;
 use wit_bindgen_core::{Files, WorldGenerator};
 use wit_bindgen_rust::{Opts, WithOption};
 
-/// The SDK's own types stand for the contract's: nothing is converted.
+/// The WIT types that map directly to SDK types, without conversion.
 const TYPES: &[&str] = &["dot", "item", "sibling", "outcome"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// The bindings of one world, as Rust.
+/// Generates the Rust bindings for one WIT world.
 fn generate(world: &str, export_macro: &str) -> String {
-    // What a world does not use may not be named.
+    // wit-bindgen rejects mappings for types that a world does not use.
     let uses_types = !["strict-exporter", "meaning-exporter"].contains(&world);
     let mut resolve = Resolve::default();
     let (package, _) = resolve.push_path(root().join("wit")).expect("a WIT");
-    let world = resolve
-        .select_world(&[package], Some(world))
-        .expect("the world is there");
+    let world = resolve.select_world(&[package], Some(world)).expect("the world is there");
     let types = TYPES.iter().filter(|_| uses_types);
     let with = types.map(|name| {
-        let mut letters = name.chars();
-        let first = letters.next().expect("a name").to_ascii_uppercase();
+        let mut chars = name.chars();
+        let first = chars.next().expect("a name").to_ascii_uppercase();
         (
             format!("kinfold:reconciler/types@1.0.0/{name}"),
-            WithOption::Path(format!("crate::{first}{}", letters.as_str())),
+            WithOption::Path(format!("crate::{first}{}", chars.as_str())),
         )
     });
     let mut files = Files::default();
@@ -51,18 +47,18 @@ fn generate(world: &str, export_macro: &str) -> String {
     .generate(&mut resolve, world, &mut files)
     .expect("bindings");
     let (_, text) = files.iter().next().expect("one file");
-    // Both worlds export `reconcile`; macros of one crate have one name each.
+    // Two worlds export `reconcile`, and exported macro names must be unique within a crate.
     let text = std::str::from_utf8(text)
         .expect("text")
         .replace("_1_0_0_cabi", &format!("_1_0_0_for_{export_macro}"));
     format!(
-        "//! The contract's world as Rust: generated from `wit/reconciler.wit` by the test\n\
-         //! `encode/tests/bindings.rs`, which also vouches that it still is.\n\n{text}"
+        "//! Rust bindings for one WIT world, generated from `wit/reconciler.wit` by the test\n\
+         //! `encode/tests/bindings.rs`, which fails if they are out of date.\n\n{text}"
     )
 }
 
 #[test]
-fn the_bindings_are_those_of_the_contract() {
+fn committed_bindings_match_wit() {
     for (world, file, export_macro) in [
         ("checked-reconciler", "reconciler.rs", "export_reconciler"),
         ("data-type-reconciler", "data_type.rs", "export_data_type"),
@@ -72,14 +68,14 @@ fn the_bindings_are_those_of_the_contract() {
         ("meaning-exporter", "meaning.rs", "export_meaning"),
     ] {
         let path = root().join("reconcilers/sdk/src/bindings").join(file);
-        let wanted = generate(world, export_macro);
+        let expected = generate(world, export_macro);
         if env::var_os("KINFOLD_BLESS").is_some() {
-            fs::write(&path, &wanted).expect("it is written");
+            fs::write(&path, &expected).expect("failed to write the bindings");
         }
         let committed = fs::read_to_string(&path).unwrap_or_default();
         assert!(
-            committed == wanted,
-            "{} is not what wit/reconciler.wit gives: run this test with KINFOLD_BLESS=1",
+            committed == expected,
+            "{} does not match wit/reconciler.wit: run this test with KINFOLD_BLESS=1",
             path.display()
         );
     }

@@ -1,28 +1,28 @@
-//! Where the values of cases come from.
+//! Sources of sample values for the law check.
 //!
-//! Promises: a folder's samples are in the order of their names, and bounded.
+//! Sample files are read in name order, and their number and size are limited.
 
 use std::fmt;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// How many files a folder of samples may have.
+/// The maximum number of files in a sample directory.
 pub const MAX_SAMPLE_FILES: usize = 4096;
-/// How large each may be, in bytes.
+/// The maximum size of a sample file, in bytes.
 pub const MAX_SAMPLE_BYTES: u64 = 1 << 20;
 
-/// Where the samples come from.
+/// The source of the law check's samples.
 #[derive(Clone, Debug, Default)]
 pub enum Samples {
-    /// The module's own; failing these, general ones.
+    /// The module's own samples, or generic ones if it has none.
     #[default]
     Module,
-    /// These: values, or operations for a data type.
+    /// Caller-supplied values, or operations for a data type.
     Given(Vec<Vec<u8>>),
 }
 
-/// Why a folder gives no samples.
+/// An error while loading samples from a directory.
 #[derive(Debug)]
 pub enum SamplesError {
     Io { path: PathBuf, source: io::Error },
@@ -36,16 +36,16 @@ impl fmt::Display for SamplesError {
         match self {
             SamplesError::Io { path, source } => write!(f, "{}: {source}", path.display()),
             SamplesError::Empty { path } => {
-                write!(f, "{} has no files; put one sample in each", path.display())
+                write!(f, "{} has no files; add one file per sample", path.display())
             }
             SamplesError::TooMany { path } => write!(
                 f,
-                "{} has more than {MAX_SAMPLE_FILES} files; leave those that differ most",
+                "{} has more than {MAX_SAMPLE_FILES} files; keep only the most varied samples",
                 path.display()
             ),
             SamplesError::TooLarge { path } => write!(
                 f,
-                "{} is larger than the {MAX_SAMPLE_BYTES} bytes of a sample",
+                "{} exceeds the sample size limit of {MAX_SAMPLE_BYTES} bytes",
                 path.display()
             ),
         }
@@ -62,20 +62,20 @@ impl std::error::Error for SamplesError {
 }
 
 impl Samples {
-    /// One sample for each file of the folder, in the order of their names.
-    pub fn from_dir(folder: &Path) -> Result<Self, SamplesError> {
-        let at = |path: &Path| {
+    /// Loads one sample per file in the directory, in name order.
+    pub fn from_dir(dir: &Path) -> Result<Self, SamplesError> {
+        let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| SamplesError::Io { path, source }
         };
         let mut paths = Vec::new();
-        for entry in fs::read_dir(folder).map_err(at(folder))? {
-            let path = entry.map_err(at(folder))?.path();
+        for entry in fs::read_dir(dir).map_err(io_error(dir))? {
+            let path = entry.map_err(io_error(dir))?.path();
             if path.is_file() {
                 paths.push(path);
             }
         }
-        let path = folder.to_owned();
+        let path = dir.to_owned();
         if paths.is_empty() {
             return Err(SamplesError::Empty { path });
         }
@@ -85,18 +85,18 @@ impl Samples {
         paths.sort();
         let mut samples = Vec::with_capacity(paths.len());
         for path in paths {
-            if fs::metadata(&path).map_err(at(&path))?.len() > MAX_SAMPLE_BYTES {
+            if fs::metadata(&path).map_err(io_error(&path))?.len() > MAX_SAMPLE_BYTES {
                 return Err(SamplesError::TooLarge { path });
             }
-            samples.push(fs::read(&path).map_err(at(&path))?);
+            samples.push(fs::read(&path).map_err(io_error(&path))?);
         }
         Ok(Samples::Given(samples))
     }
 }
 
-/// Values for a module that gives none of its own: texts, numbers, bytes, and
-/// JSON whose keys collide.
-pub(crate) const GENERAL: &[&[u8]] = &[
+/// Fallback samples for modules that provide none: text, numbers, bytes, and JSON with colliding
+/// keys.
+pub(crate) const GENERIC_SAMPLES: &[&[u8]] = &[
     b"",
     b"0",
     b"1",

@@ -1,114 +1,109 @@
-//! Telling a counterexample: to people as a few lines, to programs as JSON.
-//!
-//! Promises: what is shown is what was run; where two results differ is marked.
+//! Formats counterexamples as text, with the difference between the results marked, or as JSON.
 
 use std::fmt;
 
 use serde_json::{Value as Json, json};
 
-use crate::case::{Case, Deed, usual_type};
-use crate::finding::{Finding, Law, Side, name};
+use crate::case::{Action, Case, infer_content_type};
+use crate::finding::{Law, Side, Violation, sibling_label};
 use crate::hint::hint;
 use crate::subject::{Answer, Kind, Outcome, Sibling, Subject};
-use crate::text::{as_json, cut, marked, shown, whole};
+use crate::text::{as_json, display_value, format_truncated, format_value, mark_difference};
 
-/// How much of a value is shown beside a failure, in characters.
-const MAX_BEGUN_CHARS: usize = 48;
+/// The maximum number of characters of a value shown next to an error.
+const MAX_PREVIEW_CHARS: usize = 48;
 
-/// Siblings, or the doings of replicas, that a law does not hold for.
+/// A set of siblings or a replica history that violates a law.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Counterexample {
     pub law: Law,
-    /// What finds it again, with the same module and samples.
+    /// The seed that reproduces the violation with the same module and samples.
     pub seed: u64,
-    /// Which case it was, from 0, before it was shrunk.
+    /// The zero-based number of the failing case, before shrinking.
     pub case: u64,
-    /// What the replicas did, for a data type; else empty.
+    /// The steps of the replica history. Empty unless the module is a data type.
     pub history: Vec<String>,
     /// The siblings `a`, `b`, …
     pub siblings: Vec<Sibling>,
     pub left: Side,
     pub right: Side,
-    /// The mistake that it looks like, if it looks like one.
+    /// The likely mistake and its fix, if one was recognized.
     pub hint: Option<&'static str>,
 }
 
 pub(crate) fn counterexample(
     subject: &dyn Subject,
     case: &Case,
-    finding: Finding,
+    violation: Violation,
     seed: u64,
     number: u64,
 ) -> Counterexample {
     let item = match case {
-        Case::Values(values) => &values.item,
+        Case::SiblingSet(values) => &values.item,
         Case::History(history) => &history.item,
     };
     let history = match case {
-        Case::Values(_) => vec![],
+        Case::SiblingSet(_) => vec![],
         Case::History(history) => history
             .steps
             .iter()
             .map(|step| {
-                let who = match subject.kind() {
+                let actor = match subject.kind() {
                     Kind::Strict => "the leader".to_owned(),
                     _ => format!("replica {}", step.replica + 1),
                 };
-                match &step.deed {
-                    Deed::Apply(operation) => format!("{who} applies {}", shown(operation)),
-                    Deed::Merge(other) => format!("{who} takes in what replica {} has", other + 1),
-                    Deed::Delete => format!("{who} deletes the item"),
+                match &step.action {
+                    Action::Apply(operation) => {
+                        format!("{actor} applies {}", display_value(operation))
+                    }
+                    Action::Merge(other) => {
+                        format!("{actor} merges the state of replica {}", other + 1)
+                    }
+                    Action::Delete => format!("{actor} deletes the item"),
                 }
             })
             .collect(),
     };
     Counterexample {
-        law: finding.law,
+        law: violation.law,
         seed,
         case: number,
         history,
-        hint: hint(subject, item, &finding),
-        siblings: finding.siblings,
-        left: finding.left,
-        right: finding.right,
+        hint: hint(subject, item, &violation),
+        siblings: violation.siblings,
+        left: violation.left,
+        right: violation.right,
     }
 }
 
-/// An answer in full.
-fn gave(answer: &Answer) -> String {
-    match answer {
-        Ok(Outcome::Merged(value)) => whole(value),
+/// Formats a result without truncation.
+fn format_result(result: &Answer) -> String {
+    match result {
+        Ok(Outcome::Merged(value)) => format_value(value),
         Ok(Outcome::Deleted) => "deleted".to_owned(),
         Ok(Outcome::Unresolved) => "unresolved".to_owned(),
         Err(failure) => format!("no value: {}", failure.text()),
     }
 }
 
-/// An answer: a failure in full, the beginning of a value.
-fn begun(answer: &Answer) -> String {
-    match answer {
-        Ok(Outcome::Merged(value)) => cut(value, MAX_BEGUN_CHARS),
-        other => gave(other),
+/// Formats a result, truncating values but not errors.
+fn preview_result(result: &Answer) -> String {
+    match result {
+        Ok(Outcome::Merged(value)) => format_truncated(value, MAX_PREVIEW_CHARS),
+        other => format_result(other),
     }
 }
 
-/// A case's dots, short: the actor without leading and trailing zeros, and the
-/// counter.
-fn dot(sibling: &Sibling) -> String {
+/// Formats a dot as `actor:counter`, without the actor's leading and trailing zeros.
+fn format_dot(sibling: &Sibling) -> String {
     let actor = &sibling.dot.actor;
     let is_set = |byte: &u8| *byte != 0;
     let first = actor.iter().position(is_set).unwrap_or(0);
     let last = actor.iter().rposition(is_set).map_or(0, |last| last + 1);
-    let hex: String = actor[first.min(last)..last]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hex: String =
+        actor[first.min(last)..last].iter().map(|byte| format!("{byte:02x}")).collect();
     let hex = hex.trim_start_matches('0');
-    format!(
-        "{}:{}",
-        if hex.is_empty() { "0" } else { hex },
-        sibling.dot.counter
-    )
+    format!("{}:{}", if hex.is_empty() { "0" } else { hex }, sibling.dot.counter)
 }
 
 impl Side {
@@ -116,7 +111,7 @@ impl Side {
         let mut document = json!({
             "expression": self.formula,
             "words": self.words,
-            "gave": shown_answer(&self.answer),
+            "gave": display_result(&self.answer),
         });
         match &self.answer {
             Ok(Outcome::Merged(value)) => document["value"] = as_json(Some(value)),
@@ -139,32 +134,32 @@ impl Side {
     }
 }
 
-fn shown_answer(answer: &Answer) -> String {
-    match answer {
-        Ok(Outcome::Merged(value)) => shown(value),
-        other => gave(other),
+fn display_result(result: &Answer) -> String {
+    match result {
+        Ok(Outcome::Merged(value)) => display_value(value),
+        other => format_result(other),
     }
 }
 
 impl Counterexample {
-    /// The options that make `kinfold reconciler check` find it again.
+    /// Returns the `kinfold reconciler check` options that reproduce this counterexample.
     pub fn replay_options(&self) -> String {
         format!("--seed {} --cases {}", self.seed, self.case + 1)
     }
 
-    /// The whole of it, for `422 law_violated`.
+    /// Returns the counterexample as JSON for a `422 law_violated` response.
     pub fn to_json(&self) -> Json {
         let siblings: Vec<Json> = self
             .siblings
             .iter()
             .enumerate()
-            .map(|(place, sibling)| {
+            .map(|(index, sibling)| {
                 json!({
-                    "name": name(place),
+                    "name": sibling_label(index),
                     "value": as_json(sibling.value.as_deref()),
                     "content_type": sibling.content_type,
                     "written_at_us": sibling.written_at_us,
-                    "dot": dot(sibling),
+                    "dot": format_dot(sibling),
                 })
             })
             .collect();
@@ -182,47 +177,48 @@ impl Counterexample {
         })
     }
 
-    /// The whole of it for people; `command` is what checks the module.
+    /// Formats the counterexample as text, ending with the `command` and options that reproduce it.
     pub fn tell(&self, command: &str) -> String {
         let options = self.replay_options();
         format!("{}\n  see it again: {command} {options}", self.tell_case())
     }
 
-    /// The same of siblings that were given, which no seed finds again.
+    /// Formats the counterexample without a replay command, for siblings that were not generated
+    /// from a seed.
     pub fn tell_case(&self) -> String {
-        let mut lines = vec![
-            format!("not {}: {}", self.law.name(), self.law.statement()),
-            String::new(),
-        ];
+        let mut lines =
+            vec![format!("not {}: {}", self.law.name(), self.law.statement()), String::new()];
         lines.extend(self.history.iter().map(|step| format!("  {step}")));
         if !self.history.is_empty() && !self.siblings.is_empty() {
             lines.push(String::new());
         }
-        self.tell_siblings(&mut lines);
+        self.write_siblings(&mut lines);
         lines.push(String::new());
-        self.tell_sides(&mut lines);
+        self.write_sides(&mut lines);
         lines.push(String::new());
         lines.extend(self.hint.map(|hint| format!("  looks like: {hint}")));
         lines.join("\n")
     }
 
-    fn tell_siblings(&self, lines: &mut Vec<String>) {
+    fn write_siblings(&self, lines: &mut Vec<String>) {
         let value = |sibling: &Sibling| match &sibling.value {
-            Some(value) => shown(value),
+            Some(value) => display_value(value),
             None => "deleted".to_owned(),
         };
-        let width = self.siblings.iter().map(|one| value(one).chars().count());
+        let width = self.siblings.iter().map(|sibling| value(sibling).chars().count());
         let width = width.max().unwrap_or(0);
-        // A type is worth its place where it is not the one that the bytes say.
-        let unusual = |one: &Sibling| one.content_type != usual_type(one.value.as_deref());
+        // Show content types only if one differs from the type inferred from the bytes.
+        let unusual = |sibling: &Sibling| {
+            sibling.content_type != infer_content_type(sibling.value.as_deref())
+        };
         let shows_types = self.siblings.iter().any(unusual) && self.history.is_empty();
-        for (place, sibling) in self.siblings.iter().enumerate() {
+        for (index, sibling) in self.siblings.iter().enumerate() {
             let mut line = format!(
                 "  {} = {:width$}   written at {}, dot {}",
-                name(place),
+                sibling_label(index),
                 value(sibling),
                 sibling.written_at_us,
-                dot(sibling)
+                format_dot(sibling)
             );
             if shows_types && sibling.value.is_some() {
                 line.push_str(&format!(", {:?}", sibling.content_type));
@@ -231,35 +227,35 @@ impl Counterexample {
         }
     }
 
-    fn tell_sides(&self, lines: &mut Vec<String>) {
+    fn write_sides(&self, lines: &mut Vec<String>) {
         let (left, right) = (&self.left, &self.right);
         let width = |texts: [&String; 2]| texts.map(|text| text.chars().count()).into_iter().max();
-        let words = width([&left.words, &right.words]).unwrap_or(0);
-        let formulas = width([&left.formula, &right.formula]).unwrap_or(0);
-        // Beside a failure a value says little, and is only begun.
+        let description_width = width([&left.words, &right.words]).unwrap_or(0);
+        let formula_width = width([&left.formula, &right.formula]).unwrap_or(0);
+        // If either side failed, a diff is pointless, so show only a preview of the value.
         let [one, other, marks] = if left.answer.is_ok() && right.answer.is_ok() {
-            marked(&gave(&left.answer), &gave(&right.answer))
-                .unwrap_or_else(|| [gave(&left.answer), gave(&right.answer), String::new()])
+            mark_difference(&format_result(&left.answer), &format_result(&right.answer))
+                .unwrap_or_else(|| {
+                    [format_result(&left.answer), format_result(&right.answer), String::new()]
+                })
         } else {
-            [begun(&left.answer), begun(&right.answer), String::new()]
+            [preview_result(&left.answer), preview_result(&right.answer), String::new()]
         };
-        let mut line = |side: &Side, gave: &str| {
+        let mut line = |side: &Side, result: &str| {
             for inner in &side.within {
-                let value = inner
-                    .value
-                    .as_deref()
-                    .map_or_else(|| "deleted".to_owned(), shown);
+                let value =
+                    inner.value.as_deref().map_or_else(|| "deleted".to_owned(), display_value);
                 lines.push(format!("  where {} = {value}", inner.formula));
             }
             lines.push(format!(
-                "  {:words$}   {:formulas$} = {gave}",
+                "  {:description_width$}   {:formula_width$} = {result}",
                 side.words, side.formula
             ));
         };
         line(left, &one);
         line(right, &other);
         if !marks.is_empty() {
-            lines.push(format!("{}{marks}", " ".repeat(words + formulas + 8)));
+            lines.push(format!("{}{marks}", " ".repeat(description_width + formula_width + 8)));
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Data types for strict tables, whose states and operations are JSON.
+//! Data types for strict tables, with JSON states and operations.
 //!
-//! In a strict table an item has one state. Operations are carried out on it one after the other,
-//! each once, and what is refused changes nothing. So a rule holds by being written down, and there
-//! is nothing to merge.
+//! An item in a strict table has a single state. Operations are applied serially and exactly once,
+//! and a rejected operation has no effect. A check in `apply` therefore enforces an invariant, and
+//! no merge is needed.
 //!
 //! ```
 //! use kinfold_reconciler::{Dice, Event, JsonStrictType};
@@ -18,7 +18,7 @@
 //! impl JsonStrictType for Seats {
 //!     type Operation = Change;
 //!     type View = u32;
-//!     const SUMMARY: &str = "Seats, of which no more are booked than there are";
+//!     const SUMMARY: &str = "Seats that cannot be overbooked";
 //!     const EXPECTED: &str = r#"an operation is {"book":2} or {"free":2}"#;
 //!
 //!     fn apply(&mut self, change: Change, _: &Event) -> Result<(), String> {
@@ -34,10 +34,10 @@
 //!         self.0
 //!     }
 //!
-//!     fn sample(dice: &mut Dice) -> Change {
-//!         match dice.below(2) {
-//!             0 => Change::Free(dice.below(3) as u32),
-//!             _ => Change::Book(dice.below(3) as u32),
+//!     fn sample(rng: &mut Dice) -> Change {
+//!         match rng.below(2) {
+//!             0 => Change::Free(rng.below(3) as u32),
+//!             _ => Change::Book(rng.below(3) as u32),
 //!         }
 //!     }
 //! }
@@ -50,46 +50,44 @@ use std::marker::PhantomData;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::json::{canonical, parse, samples, state};
+use crate::json::{canonical, parse, parse_state, samples};
 use crate::{DataType, Dice, Event, Item, Outcome, Sibling, Strict, View};
 
-/// A state that is JSON, with operations that are JSON, for strict tables only.
+/// A data type for strict tables only, whose state and operations are JSON.
 pub trait JsonStrictType: Serialize + DeserializeOwned + Default {
-    /// What clients send. It is serialised for samples alone.
+    /// The operation that clients send. `Serialize` is needed only for samples.
     type Operation: Serialize + DeserializeOwned;
-    /// What clients see.
+    /// The representation returned to clients.
     type View: Serialize;
 
-    /// One line for people: what operations do.
+    /// A one-line description of the data type.
     const SUMMARY: &'static str;
-    /// What an operation is, with an example: the beginning of what clients are told of anything
-    /// else.
+    /// Describes a valid operation, with an example. Used as the prefix of parse errors.
     const EXPECTED: &'static str;
 
-    /// Whether an operation could ever be carried out. An error is for one that no state allows.
+    /// Validates an operation. Returns an error if no state would allow it.
     fn check(operation: &Self::Operation) -> Result<(), String> {
         let _ = operation;
         Ok(())
     }
 
-    /// Carries out one operation. An error refuses it, with this text for the client, and nothing
-    /// is changed.
+    /// Applies an operation. An error is returned to the client and leaves the item unchanged.
     fn apply(&mut self, operation: Self::Operation, event: &Event) -> Result<(), String>;
 
-    /// What a client sees.
+    /// Returns the client-visible representation of the state.
     fn view(&self) -> Self::View;
 
-    /// An operation for the law check. Good ones now and then meet a state that refuses them.
-    fn sample(dice: &mut Dice) -> Self::Operation;
+    /// Generates an operation for the law check. Good samples are rejected in some states.
+    fn sample(rng: &mut Dice) -> Self::Operation;
 }
 
-/// A [`JsonStrictType`] as the [`DataType`] that it is.
+/// Adapts a [`JsonStrictType`] to [`DataType`].
 pub struct Only<S>(PhantomData<S>);
 
-fn operation<S: JsonStrictType>(json: &[u8]) -> Result<S::Operation, String> {
-    // serde would take an array for the fields of a struct, in their order.
+fn parse_operation<S: JsonStrictType>(json: &[u8]) -> Result<S::Operation, String> {
+    // Reject arrays, which serde would accept as a struct's fields in order.
     if json.trim_ascii_start().first() == Some(&b'[') {
-        return Err(format!("{}: this is an array", S::EXPECTED));
+        return Err(format!("{}: unexpected array", S::EXPECTED));
     }
     let operation = parse(json, S::EXPECTED)?;
     S::check(&operation)?;
@@ -100,16 +98,16 @@ impl<S: JsonStrictType> DataType for Only<S> {
     const SUMMARY: &'static str = S::SUMMARY;
     const EAGER: bool = false;
 
-    /// The one state, in the form in which it is written.
+    /// Returns the single state in canonical form.
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
         match siblings {
             [Sibling { value: None, .. }] => Ok(Outcome::Deleted),
-            [
-                Sibling {
-                    value: Some(value), ..
-                },
-            ] => canonical(&state::<S>(value)?).map(Outcome::Merged),
-            _ => Err("this data type is for strict tables, where nothing is merged".to_owned()),
+            [Sibling { value: Some(value), .. }] => {
+                canonical(&parse_state::<S>(value)?).map(Outcome::Merged)
+            }
+            _ => {
+                Err("this data type is for strict tables only and cannot merge siblings".to_owned())
+            }
         }
     }
 
@@ -119,15 +117,15 @@ impl<S: JsonStrictType> DataType for Only<S> {
         json: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        let operation = operation::<S>(json)?;
-        let mut after = before.map_or_else(|| Ok(S::default()), state::<S>)?;
+        let operation = parse_operation::<S>(json)?;
+        let mut after = before.map_or_else(|| Ok(S::default()), parse_state::<S>)?;
         after.apply(operation, event)?;
         canonical(&after)
     }
 
     fn render(bytes: &[u8]) -> Result<View, String> {
         Ok(View {
-            body: canonical(&state::<S>(bytes)?.view())?,
+            body: canonical(&parse_state::<S>(bytes)?.view())?,
             content_type: "application/json",
         })
     }
@@ -141,6 +139,6 @@ impl<S: JsonStrictType> Strict for Only<S> {
     const IS_ONLY: bool = true;
 
     fn check(json: &[u8]) -> Result<(), String> {
-        operation::<S>(json).map(drop)
+        parse_operation::<S>(json).map(drop)
     }
 }

@@ -1,4 +1,4 @@
-//! Canonical texts against a reader of JSON that others wrote, and by hand.
+//! Tests canonical JSON with fixed examples and against serde_json.
 
 use std::cmp::Ordering;
 
@@ -12,7 +12,7 @@ fn text(json: &str) -> String {
 }
 
 #[test]
-fn equal_values_have_one_text() {
+fn equal_values_have_same_canonical_form() {
     for (json, expected) in [
         (" null\n", "null"),
         ("true", "true"),
@@ -34,17 +34,11 @@ fn equal_values_have_one_text() {
         ("100000000000000000000e-20", "1"),
         (r#""\u0041\/\u00e9""#, "\"A/é\""),
         (r#""\ud83d\ude00""#, "\"😀\""),
-        (
-            r#""\u0000\u0008\u000a\u001f\"\\""#,
-            r#""\u0000\b\n\u001f\"\\""#,
-        ),
+        (r#""\u0000\u0008\u000a\u001f\"\\""#, r#""\u0000\b\n\u001f\"\\""#),
         ("[ ]", "[]"),
         ("[ 1 , [2.0] ]", "[1,[2]]"),
         ("{ }", "{}"),
-        (
-            r#"{"b":1,"a":{"d":[],"c":0}}"#,
-            r#"{"a":{"c":0,"d":[]},"b":1}"#,
-        ),
+        (r#"{"b":1,"a":{"d":[],"c":0}}"#, r#"{"a":{"c":0,"d":[]},"b":1}"#),
         (r#"{"\u0061":1,"":2}"#, r#"{"":2,"a":1}"#),
     ] {
         assert_eq!(text(json), expected, "{json}");
@@ -53,54 +47,47 @@ fn equal_values_have_one_text() {
     }
 }
 
-/// Every refusal says where, and what would be right.
+/// Every error gives the byte offset and the expected input.
 #[test]
-fn refuses_what_readers_differ_on_and_says_where() {
-    for (json, at, what) in [
-        ("", 0, "it ends where a JSON value would begin"),
-        ("nul", 0, "only null begins like this"),
-        ("wrong", 0, "a JSON value would begin here"),
-        ("1 2", 2, "the value has ended"),
+fn rejects_invalid_json_with_offset() {
+    for (json, at, message) in [
+        ("", 0, "unexpected end of input, expected a JSON value"),
+        ("nul", 0, "expected null"),
+        ("wrong", 0, "invalid character, expected a JSON value"),
+        ("1 2", 2, "trailing characters"),
         ("01", 0, "no leading zeros"),
-        ("1.", 2, "a digit here"),
-        ("-", 1, "a digit here"),
-        ("1e+", 3, "a digit here"),
+        ("1.", 2, "expected a digit"),
+        ("-", 1, "expected a digit"),
+        ("1e+", 3, "expected a digit"),
         ("9007199254740992", 0, "send a larger one as a string"),
         ("[-1e300]", 1, "within ±9007199254740991"),
         ("1e999999999999999999999", 0, "within ±9007199254740991"),
         ("0.1000000000000000055", 0, "round it"),
         ("1e-400", 0, "round it"),
         ("0.30000000000000001", 0, "round it"),
-        ("[1,]", 3, "a JSON value would begin here"),
-        ("[1 2]", 3, "with a comma or ends with ]"),
-        ("[1", 2, "with a comma or ends with ]"),
-        (r#"{"a":1,}"#, 7, "an object's key would begin here"),
-        (r#"{"a" 1}"#, 5, "a colon would follow"),
-        (r#"{"a":1"#, 6, "with a comma or ends with }"),
-        (r#"{"a":1,"\u0061":2}"#, 7, r#"the key "a" is there twice"#),
-        (
-            r#"[{"b":0,"a":1,"b":2}]"#,
-            14,
-            r#"the key "b" is there twice"#,
-        ),
-        (r#""a"#, 2, "a string has no end"),
+        ("[1,]", 3, "invalid character, expected a JSON value"),
+        ("[1 2]", 3, "expected a comma or ]"),
+        ("[1", 2, "expected a comma or ]"),
+        (r#"{"a":1,}"#, 7, "expected a quoted object key"),
+        (r#"{"a" 1}"#, 5, "expected a colon"),
+        (r#"{"a":1"#, 6, "expected a comma or }"),
+        (r#"{"a":1,"\u0061":2}"#, 7, r#"the key "a" is duplicated"#),
+        (r#"[{"b":0,"a":1,"b":2}]"#, 14, r#"the key "b" is duplicated"#),
+        (r#""a"#, 2, "unterminated string"),
         ("\"\t\"", 1, "a control character"),
         (r#""\x""#, 1, "after a backslash"),
         (r#""\u12g4""#, 1, "four hexadecimal digits"),
-        (r#""\ud83d""#, 1, "half of a surrogate pair"),
-        (r#""\ud83dA""#, 1, "half of a surrogate pair"),
-        (r#""\ude00""#, 1, "half of a surrogate pair"),
-        (r#""\ud83d\ud83d""#, 1, "half of a surrogate pair"),
+        (r#""\ud83d""#, 1, "unpaired surrogate"),
+        (r#""\ud83dA""#, 1, "unpaired surrogate"),
+        (r#""\ude00""#, 1, "unpaired surrogate"),
+        (r#""\ud83d\ud83d""#, 1, "unpaired surrogate"),
     ] {
         let error = canonical(json.as_bytes()).expect_err(json);
-        assert!(
-            error.starts_with(&format!("at byte {at}: ")),
-            "{json}: {error}"
-        );
-        assert!(error.contains(what), "{json}: {error}");
+        assert!(error.starts_with(&format!("at byte {at}: ")), "{json}: {error}");
+        assert!(error.contains(message), "{json}: {error}");
     }
     let error = canonical(b"[\"\xff\"]").unwrap_err();
-    assert!(error.starts_with("at byte 2: JSON is UTF-8"), "{error}");
+    assert!(error.starts_with("at byte 2: invalid UTF-8"), "{error}");
 }
 
 #[test]
@@ -116,9 +103,8 @@ fn depth_and_length_are_bounded() {
     assert!(error.contains("at most 1048576"), "{error}");
 }
 
-/// The order, spelt out: each lies before the next.
 #[test]
-fn values_have_an_order() {
+fn values_sort_in_documented_order() {
     let ascending = [
         "null",
         "false",
@@ -159,37 +145,32 @@ fn values_have_an_order() {
         r#"{"a":2}"#,
         r#"{"b":0}"#,
     ];
-    for (place, one) in ascending.iter().enumerate() {
+    for (index, one) in ascending.iter().enumerate() {
         assert!(is_canonical(one), "{one}");
-        for (other_place, other) in ascending.iter().enumerate() {
+        for (other_index, other) in ascending.iter().enumerate() {
             let order = Ordered(one).cmp(&Ordered(other));
-            assert_eq!(order, place.cmp(&other_place), "{one} and {other}");
+            assert_eq!(order, index.cmp(&other_index), "{one} and {other}");
         }
     }
 }
 
 #[test]
-fn takes_arrays_and_objects_apart() {
+fn iterates_over_arrays_and_objects() {
     let array = r#"["a,]",[1,[2]],{"x":[3]},4]"#;
     let parts: Vec<&str> = items(array).collect();
     assert_eq!(parts, ["\"a,]\"", "[1,[2]]", "{\"x\":[3]}", "4"]);
     assert_eq!(items("[]").count(), 0);
     let object = r#"{"":0,"a:,\"":{"b":1},"c":[2,3]}"#;
-    let parts: Vec<(String, &str)> = members(object)
-        .map(|(key, value)| (unquoted(key), value))
-        .collect();
+    let parts: Vec<(String, &str)> =
+        members(object).map(|(key, value)| (unquoted(key), value)).collect();
     assert_eq!(
         parts,
-        [
-            (String::new(), "0"),
-            ("a:,\"".to_owned(), "{\"b\":1}"),
-            ("c".to_owned(), "[2,3]")
-        ]
+        [(String::new(), "0"), ("a:,\"".to_owned(), "{\"b\":1}"), ("c".to_owned(), "[2,3]")]
     );
     assert_eq!(members("{}").count(), 0);
 }
 
-/// Any value of which every reader keeps everything.
+/// Generates JSON values that every parser represents without loss.
 fn value() -> impl Strategy<Value = Value> {
     let number = prop_oneof![
         (-(1_i64 << 53) + 1..1 << 53).prop_map(Value::from),
@@ -215,8 +196,8 @@ fn value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// The order of values, said once more over serde's tree.
-fn plainly(one: &Value, other: &Value) -> Ordering {
+/// Compares two values with a reference implementation of the order.
+fn reference_cmp(one: &Value, other: &Value) -> Ordering {
     let kind = |value: &Value| match value {
         Value::Null => 0,
         Value::Bool(false) => 1,
@@ -232,7 +213,7 @@ fn plainly(one: &Value, other: &Value) -> Ordering {
         }
         (Value::String(one), Value::String(other)) => one.cmp(other),
         (Value::Array(one), Value::Array(other)) => {
-            let pairs = one.iter().zip(other).map(|(a, b)| plainly(a, b));
+            let pairs = one.iter().zip(other).map(|(a, b)| reference_cmp(a, b));
             let first = pairs.into_iter().find(|order| order.is_ne());
             first.unwrap_or(one.len().cmp(&other.len()))
         }
@@ -240,7 +221,7 @@ fn plainly(one: &Value, other: &Value) -> Ordering {
             let pairs = one
                 .iter()
                 .zip(other)
-                .map(|((k, v), (key, value))| k.cmp(key).then_with(|| plainly(v, value)));
+                .map(|((k, v), (key, value))| k.cmp(key).then_with(|| reference_cmp(v, value)));
             let first = pairs.into_iter().find(|order| order.is_ne());
             first.unwrap_or(one.len().cmp(&other.len()))
         }
@@ -248,40 +229,39 @@ fn plainly(one: &Value, other: &Value) -> Ordering {
     }
 }
 
-/// 594794310044490.25 is the double, and two texts of 16 digits are as near.
+/// Two 16-digit decimals are equally close to the double 594794310044490.25.
 #[test]
-fn a_double_between_two_texts_has_one() {
+fn equidistant_decimals_have_same_canonical_form() {
     assert_eq!(text("594794310044490.2"), text("594794310044490.3"));
     assert!(canonical(b"594794310044490.25").is_err());
 }
 
 proptest! {
-    /// What serde writes is read, loses nothing, and is then canonical.
+    /// Canonicalizing serde_json's output preserves the value.
     #[test]
-    fn keeps_every_value(value in value()) {
-        let written = serde_json::to_string(&value).unwrap();
-        let canonical = text(&written);
+    fn canonicalization_preserves_value(value in value()) {
+        let serialized = serde_json::to_string(&value).unwrap();
+        let canonical = text(&serialized);
         prop_assert!(is_canonical(&canonical), "{canonical}");
         let pretty = serde_json::to_string_pretty(&value);
         if let Ok(pretty) = pretty {
             prop_assert_eq!(&text(&pretty), &canonical);
         }
-        let again: Value = serde_json::from_str(&canonical).unwrap();
-        prop_assert_eq!(plainly(&again, &value), Ordering::Equal, "{} {}", written, canonical);
+        let reparsed: Value = serde_json::from_str(&canonical).unwrap();
+        prop_assert_eq!(reference_cmp(&reparsed, &value), Ordering::Equal, "{} {}", serialized, canonical);
     }
 
     #[test]
-    fn orders_as_the_plain_order_does(one in value(), other in value()) {
+    fn order_matches_reference(one in value(), other in value()) {
         let (ours, theirs) = (text(&one.to_string()), text(&other.to_string()));
         let order = Ordered(&ours).cmp(&Ordered(&theirs));
-        prop_assert_eq!(order, plainly(&one, &other), "{} {}", ours, theirs);
+        prop_assert_eq!(order, reference_cmp(&one, &other), "{} {}", ours, theirs);
         prop_assert_eq!(order.is_eq(), ours == theirs);
     }
 
-    /// Any bytes at all are refused, or are what another reader takes too and
-    /// have a canonical text.
+    /// Mutated input is either rejected, or canonicalized and also accepted by serde_json.
     #[test]
-    fn reads_any_bytes(
+    fn accepts_only_valid_json(
         value in value(),
         edits in vec((any::<prop::sample::Index>(), prop::sample::select(&b"\"\\{}[]:,0-1.eEu\x00x\xff "[..])), 0..4),
     ) {

@@ -80,18 +80,18 @@ impl Endpoint {
             "/v1/tables/{table}/changes",
             r#"{
   "get": {
-    "tags": ["items"], "operationId": "listChanges", "summary": "Tell which items changed",
+    "tags": ["items"], "operationId": "listChanges", "summary": "Read the change feed",
     "description": [
-      "Each as it is now, in no order that says anything; an item that changed twice comes",
-      "once. Every write that was acknowledged since the cursor was made comes, or a later",
+      "Returns current states, in no defined order; an item that changed twice appears",
+      "once. Every write that was acknowledged since the cursor was issued appears, or a later",
       "state that covers it."
     ],
     "parameters": [
       {
         "name": "cursor", "in": "query",
         "description": [
-          "Where another answer ended; `start` for the oldest change that is kept. Without one",
-          "only the cursor comes, of what changes from now on."
+          "The cursor of an earlier response, or `start` for the oldest retained change. Without one,",
+          "only a cursor for future changes is returned."
         ],
         "schema": {"type": "string"}
       },
@@ -99,18 +99,18 @@ impl Endpoint {
         "name": "every", "in": "query", "schema": {"type": "boolean", "default": false},
         "description": [
           "Every change from the `history` of a strict table, with the item before it. The changes of an",
-          "item come in their order. Cursors go with this parameter as they came."
+          "item are ordered. A cursor is only valid with the value of this parameter that produced it."
         ]
       },
       {
-        "name": "limit", "in": "query", "description": "How many items come at most.",
+        "name": "limit", "in": "query", "description": "Maximum number of items.",
         "schema": {"type": "integer", "minimum": 0, "maximum": 1000, "default": 100}
       },
       {
         "name": "wait", "in": "query",
         "description": [
-          "For how long to wait for a change, up to a minute, like 30s. As x-ndjson the answer",
-          "goes on without an end."
+          "How long to wait for a change, up to a minute, like 30s. As x-ndjson the response",
+          "streams indefinitely."
         ],
         "schema": {"type": "string", "default": "0s"}
       }
@@ -137,15 +137,15 @@ impl Endpoint {
       "type": "object",
       "properties": {
         "items": {"type": "array", "items": {"$ref": "ChangedItem"}},
-        "cursor": {"type": "string", "description": "Where to go on."}
+        "cursor": {"type": "string", "description": "The cursor to resume from."}
       },
       "required": ["items", "cursor"]
     },
     "ChangedItem": {
       "like": "ListedItem",
       "properties": {
-        "deleted": {"type": "boolean", "description": "It is gone; there is no value then."},
-        "expired": {"type": "boolean", "description": "It is gone because its time was over."},
+        "deleted": {"type": "boolean", "description": "The item was deleted and has no value."},
+        "expired": {"type": "boolean", "description": "The item expired."},
         "old": {"$ref": "ListedItem"},
         "transaction": {"type": "string", "description": "The same for all changes of one transaction."}
       }
@@ -164,7 +164,7 @@ async fn handle(
     parts: &Parts,
     caller: &Caller<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
-    let advice = "changes are sent as application/json, or without an end as application/x-ndjson";
+    let advice = "changes are sent as application/json, or streamed as application/x-ndjson";
     let is_streaming = pagination::wants_stream(parts, advice)?;
     let table = items::resolve_table(node, table)?;
     let rate_limits = RateLimitScope::new(caller, &table);
@@ -213,7 +213,7 @@ impl ChangeFeedReader {
         let limit = parse_limit(&query)?;
         if is_streaming && limit == Some(0) {
             return Err(Problem::bad_request(
-                "limit is 0, and a stream sends items; leave it out, or ask for application/json",
+                "limit is 0, and a stream sends items; omit limit, or request application/json",
             ));
         }
         // A stream sends its initial cursor immediately.
@@ -324,7 +324,8 @@ fn resolve_history(table: &Table, every: bool) -> Result<Option<HistoryDefinitio
     };
     let name = &table.name;
     let detail = format_args!(
-        "{name} does not keep {description}; `kinfold table set {name} --{flag} 7d` has it do so from then on"
+        "{name} does not keep {description}; `kinfold table set {name} --{flag} 7d` enables this \
+         for future writes"
     );
     Err(Problem::new(ErrorCode::ChangeFeedDisabled, detail))
 }
@@ -337,7 +338,8 @@ fn parse_limit(query: &Query) -> Result<Option<u32>, Problem> {
     let limit = parse_u64(text).filter(|limit| *limit <= MAX_PAGE_ITEMS.into());
     limit.map(|limit| Some(limit as u32)).ok_or_else(|| {
         Problem::bad_request(format_args!(
-            "limit is {:?}; an answer has 0..={MAX_PAGE_ITEMS} items, and its cursor leads on",
+            "limit is {:?}; a page has 0..={MAX_PAGE_ITEMS} items, and its cursor points to the \
+             next page",
             path::truncate(text)
         ))
     })
@@ -351,7 +353,7 @@ pub fn parse_wait_ms(query: &Query) -> Result<u64, Problem> {
     let wait_ms = parse_duration_ms(text).filter(|ms| *ms <= MAX_WAIT_MS);
     wait_ms.ok_or_else(|| {
         Problem::bad_request(format_args!(
-            "wait is {:?}; it is a span of time up to a minute, like 30s",
+            "wait is {:?}; expected a duration of up to a minute, like 30s",
             path::truncate(text)
         ))
     })

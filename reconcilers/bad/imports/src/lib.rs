@@ -1,8 +1,8 @@
-//! `imports`: a guest that asks for a clock. It folds like any other and must be
-//! refused all the same, by name of the import: `bad:clock/wall@0.1.0`.
+//! `imports`: a test module that imports a clock. Uploading it must fail with an error that names
+//! the import, `bad:clock/wall@0.1.0`.
 
 #[cfg(target_arch = "wasm32")]
-mod glue {
+mod component {
     wit_bindgen::generate!({
         inline: "
             package bad:clock@0.1.0;
@@ -24,16 +24,14 @@ mod glue {
     impl Guest for Clock {
         fn describe() -> Description {
             Description {
-                summary: "Answers with the time, which no fold may know".to_owned(),
+                summary: "Returns the current time from a forbidden import".to_owned(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 eager: false,
             }
         }
 
         fn fold(_: Item, _: Vec<Sibling>) -> Result<Outcome, String> {
-            Ok(Outcome::Merged(
-                bad::clock::wall::now().to_string().into_bytes(),
-            ))
+            Ok(Outcome::Merged(bad::clock::wall::now().to_string().into_bytes()))
         }
     }
 

@@ -1,12 +1,11 @@
-//! The first sibling wins.
+//! Keeps the first sibling.
 //!
-//! It looks right because the contract says that siblings come sorted by dot, so
-//! the first is the same everywhere. But the laws are asked of any order, and a
-//! fold of the last two carries another dot than either group.
+//! Siblings arrive sorted by dot, so the first seems to be the same on every replica. But the laws
+//! must hold in any order, and a partial merge can give the winning value a different dot.
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn};
+    use kinfold_mistakes::{Outcome, Sibling, pick_samples};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let first = siblings.first().ok_or("nothing to fold")?;
@@ -17,7 +16,7 @@ pub mod merge {
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &["red", "green", "blue"])
+        pick_samples(seed, count, &["red", "green", "blue"])
     }
 }
 

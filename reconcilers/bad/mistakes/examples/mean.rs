@@ -1,11 +1,11 @@
-//! A rating whose siblings become their mean.
+//! Averages ratings.
 //!
-//! It looks right because the mean minds no order. But the mean of a mean and a
-//! third is not the mean of three, and a vote that arrives twice weighs twice.
+//! The mean is commutative but not associative, and a rating that arrives twice has double the
+//! weight.
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let mut ratings: Vec<f64> = Vec::new();
@@ -15,15 +15,13 @@ pub mod merge {
         if ratings.is_empty() {
             return Ok(Outcome::Deleted);
         }
-        // In one order, so that at least the rounding is the same.
+        // Sort first, so that rounding does not depend on sibling order.
         ratings.sort_by(f64::total_cmp);
-        Ok(written(
-            &(ratings.iter().sum::<f64>() / ratings.len() as f64),
-        ))
+        Ok(merged_json(&(ratings.iter().sum::<f64>() / ratings.len() as f64)))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &["1.0", "2.0", "3.0", "4.0", "5.0"])
+        pick_samples(seed, count, &["1.0", "2.0", "3.0", "4.0", "5.0"])
     }
 }
 

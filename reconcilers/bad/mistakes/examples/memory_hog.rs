@@ -1,12 +1,11 @@
-//! Works through a list of links, and puts a link that it knows back, twice.
+//! Processes a work list of links, and requeues duplicates.
 //!
-//! It looks right because each link comes from the list and goes to the result.
-//! But one that is there already is put back to be looked at again, and the list
-//! only grows.
+//! Each link should move from the work list to the result. A duplicate is requeued along with a
+//! longer copy, so the list grows without bound.
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let mut waiting: Vec<String> = Vec::new();
@@ -23,12 +22,12 @@ pub mod merge {
             }
         }
         links.sort();
-        Ok(written(&links))
+        Ok(merged_json(&links))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &[r#"["a"]"#, r#"["b"]"#, r#"["a","c"]"#, "[]"])
+        pick_samples(seed, count, &[r#"["a"]"#, r#"["b"]"#, r#"["a","c"]"#, "[]"])
     }
 }
 
-kinfold_mistakes::mistake!("Unites lists of links");
+kinfold_mistakes::mistake!("Merges lists of links");

@@ -1,14 +1,13 @@
-//! A set of lines that is cut at 16 bytes, because a column is that wide.
+//! Truncates a set of lines to 16 bytes.
 //!
-//! It looks right because the set is sorted, without duplicates, and cut the same
-//! way everywhere. But half a line that was left over is a line of its own at the
-//! next fold.
+//! The set is sorted, deduplicated and truncated deterministically, but a partial line becomes a
+//! new element in the next merge.
 
 #[forbid(unsafe_code)]
 pub mod merge {
     use std::collections::BTreeSet;
 
-    use kinfold_mistakes::{Outcome, Sibling, drawn, values};
+    use kinfold_mistakes::{Outcome, Sibling, pick_samples, values};
 
     const WIDTH: usize = 16;
 
@@ -23,12 +22,8 @@ pub mod merge {
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(
-            seed,
-            count,
-            &["apricot\nbanana", "cherry", "banana\ndate", "elderberry"],
-        )
+        pick_samples(seed, count, &["apricot\nbanana", "cherry", "banana\ndate", "elderberry"])
     }
 }
 
-kinfold_mistakes::mistake!("Unites lines, 16 bytes at most");
+kinfold_mistakes::mistake!("Merges lines, 16 bytes at most");

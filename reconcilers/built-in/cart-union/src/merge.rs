@@ -1,29 +1,21 @@
-//! The cart of the Dynamo paper (DeCandia et al., SOSP 2007, sections 4.4 and
-//! 6): no addition is ever lost, and a removed item can come back.
+//! The shopping cart of the Dynamo paper (DeCandia et al., SOSP 2007, sections 4.4 and 6):
+//! additions are never lost, but removed items can reappear.
 //!
-//! A value is a JSON object of item → quantity, a non-negative integer of at
-//! most 64 bits: `{"apple":2,"pear":1}`.
+//! A value is a JSON object that maps items to unsigned 64-bit quantities: `{"apple":2,"pear":1}`.
 //!
-//! Promises: the fold holds every item that some sibling holds, at the largest
-//! quantity that some sibling gives it. A tombstone contributes nothing, and
-//! only tombstones leave the item deleted. Of an item that one object names
-//! twice, the larger quantity counts. Whatever else a value is, it is refused
-//! with a text that says what is expected, the same text in any order.
+//! The merge is the union of the items with the maximum quantity of each, also for duplicate keys
+//! within one object. Tombstones are ignored unless all siblings are tombstones. Invalid values are
+//! rejected with an error that describes the format and does not depend on sibling order.
 //!
-//! The result is canonical: items sorted by the bytes of their UTF-8, each once,
-//! no spaces, escapes only where JSON demands them. So the fold of one sibling
-//! is its canonical form, which is itself once it has been folded. Names are
-//! compared code point by code point: no Unicode normalisation, `"é"` written in
-//! two ways is two items.
+//! The output is canonical, even for a single sibling: unique keys sorted by UTF-8 bytes, no
+//! whitespace and minimal escaping. Keys are not Unicode-normalized, so the two encodings of `"é"`
+//! are different items.
 //!
-//! Not promised: that a removal holds. Leaving an item out says nothing to a
-//! union, so a sibling that still has the item brings it back (and a quantity
-//! that was lowered goes back up). That is why the module is not eager, and why
-//! `or-cart` exists.
+//! A sibling that still contains a removed item restores it, and likewise a lowered quantity. For
+//! this reason the module is not eager. `or-cart` does not have this anomaly.
 //!
-//! Why it is lawful: objects ordered by "has each item of the other at the same
-//! quantity or more" are a lattice and the fold is its join. Neither times nor
-//! dots are looked at, so it does not matter which of them a fold carries.
+//! The merge laws hold because carts form a lattice under pointwise comparison, and the merge is
+//! its join. Timestamps and dots are not used.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -32,13 +24,13 @@ use std::fmt;
 use kinfold_reconciler::{Dice, Item, Outcome, Reconciler, Sibling, fold_values};
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 
-/// Item → quantity.
+/// Maps each item to its quantity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Cart(BTreeMap<String, u64>);
 
 impl Cart {
-    /// Takes note of `quantity` of `item`, if that is more than there is.
-    fn raise(&mut self, item: String, quantity: u64) {
+    /// Raises the quantity of `item` to at least `quantity`.
+    fn insert_max(&mut self, item: String, quantity: u64) {
         match self.0.entry(item) {
             Entry::Vacant(entry) => {
                 entry.insert(quantity);
@@ -52,7 +44,7 @@ impl Cart {
 
     fn join(mut self, other: Cart) -> Cart {
         for (item, quantity) in other.0 {
-            self.raise(item, quantity);
+            self.insert_max(item, quantity);
         }
         self
     }
@@ -71,13 +63,13 @@ impl Cart {
     }
 }
 
-/// By hand, because a derived map keeps the last of two entries of one name, and
-/// which one is last is not for a lawful merge to mind.
+/// Implemented manually because the derived version keeps the last of two duplicate keys, which
+/// depends on their order.
 impl<'de> Deserialize<'de> for Cart {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Items;
+        struct CartVisitor;
 
-        impl<'de> Visitor<'de> for Items {
+        impl<'de> Visitor<'de> for CartVisitor {
             type Value = Cart;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -87,17 +79,17 @@ impl<'de> Deserialize<'de> for Cart {
             fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Cart, A::Error> {
                 let mut cart = Cart::default();
                 while let Some((item, quantity)) = entries.next_entry()? {
-                    cart.raise(item, quantity);
+                    cart.insert_max(item, quantity);
                 }
                 Ok(cart)
             }
         }
 
-        deserializer.deserialize_map(Items)
+        deserializer.deserialize_map(CartVisitor)
     }
 }
 
-/// What a table calls `cart-union`.
+/// The built-in `cart-union` reconciler.
 pub struct CartUnion;
 
 impl Reconciler for CartUnion {
@@ -110,25 +102,25 @@ impl Reconciler for CartUnion {
         })
     }
 
-    /// Carts for the law check: few items and quantities, so that they collide, and
-    /// some that are spelled in no canonical way.
+    /// Generates carts with few distinct items and quantities, so that they collide. Some are
+    /// non-canonical.
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const ITEMS: &[&str] = &["apple", "pear", "fig", "", "\u{e9}", "\u{1f350}", "\"\\\n"];
-        const ODD: &[&str] = &[
+        const EDGE_CASES: &[&str] = &[
             " { \"pear\" : 2 , \"apple\" : 1 } ",
             r#"{"\u0061pple":3}"#,
             r#"{"fig":1,"fig":4,"fig":2}"#,
             r#"{"apple":18446744073709551615}"#,
             "{}",
         ];
-        let mut dice = Dice::new(seed);
+        let mut rng = Dice::new(seed);
         let mut sample = || {
-            if dice.below(8) == 0 {
-                return dice.pick(ODD).as_bytes().to_vec();
+            if rng.below(8) == 0 {
+                return rng.pick(EDGE_CASES).as_bytes().to_vec();
             }
             let mut cart = Cart::default();
-            for _ in 0..dice.below(5) {
-                cart.raise(dice.pick(ITEMS).to_owned(), dice.below(4));
+            for _ in 0..rng.below(5) {
+                cart.insert_max(rng.pick(ITEMS).to_owned(), rng.below(4));
             }
             cart.to_json()
         };
@@ -144,7 +136,7 @@ mod tests {
 
     use super::*;
 
-    /// The fold of these carts, each under a dot of its own, as text.
+    /// Merges the given carts, each with a distinct dot.
     fn union(carts: &[&str]) -> Result<String, String> {
         let siblings: Vec<Sibling> = carts
             .iter()
@@ -167,10 +159,10 @@ mod tests {
         );
     }
 
-    /// The paper's anomaly: one side removed the pear and the other bought a fig
-    /// without having seen that.
+    /// The anomaly from the Dynamo paper: one client removes the pear while another concurrently
+    /// adds a fig.
     #[test]
-    fn a_removed_item_comes_back() {
+    fn removed_item_reappears() {
         assert_eq!(
             union(&[r#"{"apple":1}"#, r#"{"apple":1,"fig":1,"pear":1}"#]),
             ok(r#"{"apple":1,"fig":1,"pear":1}"#)
@@ -179,41 +171,29 @@ mod tests {
 
     #[test]
     fn one_sibling_becomes_canonical() {
-        assert_eq!(
-            union(&[" { \"b\" : 2 ,\n\"a\":1 } "]),
-            ok(r#"{"a":1,"b":2}"#)
-        );
-        assert_eq!(
-            union(&[r#"{"\u0061":1,"\u00e9":0,"\/":2}"#]),
-            ok(r#"{"/":2,"a":1,"é":0}"#)
-        );
+        assert_eq!(union(&[" { \"b\" : 2 ,\n\"a\":1 } "]), ok(r#"{"a":1,"b":2}"#));
+        assert_eq!(union(&[r#"{"\u0061":1,"\u00e9":0,"\/":2}"#]), ok(r#"{"/":2,"a":1,"é":0}"#));
         assert_eq!(union(&[r#"{"a":1,"a":7,"\u0061":3}"#]), ok(r#"{"a":7}"#));
-        assert_eq!(
-            union(&[r#"{"\u0000\n\"\\\u007f":1}"#]),
-            ok("{\"\\u0000\\n\\\"\\\\\u{7f}\":1}")
-        );
+        assert_eq!(union(&[r#"{"\u0000\n\"\\\u007f":1}"#]), ok("{\"\\u0000\\n\\\"\\\\\u{7f}\":1}"));
         assert_eq!(union(&[r#"{"😀":1,"�":2}"#]), ok(r#"{"�":2,"😀":1}"#));
         assert_eq!(union(&["{}"]), ok("{}"));
-        assert_eq!(
-            union(&[r#"{"a":18446744073709551615}"#]),
-            ok(r#"{"a":18446744073709551615}"#)
-        );
+        assert_eq!(union(&[r#"{"a":18446744073709551615}"#]), ok(r#"{"a":18446744073709551615}"#));
     }
 
     #[test]
-    fn tombstones_contribute_nothing() {
+    fn merge_ignores_tombstones() {
         let cart = sibling(Some(b"{\"a\":1}"), 1, 1, 1);
-        let gone = sibling(None, 9, 9, 9);
+        let tombstone = sibling(None, 9, 9, 9);
         assert_eq!(
-            CartUnion::fold(&item(), &[cart, gone.clone()]),
+            CartUnion::fold(&item(), &[cart, tombstone.clone()]),
             Ok(Outcome::Merged(b"{\"a\":1}".to_vec()))
         );
-        assert_eq!(CartUnion::fold(&item(), &[gone]), Ok(Outcome::Deleted));
+        assert_eq!(CartUnion::fold(&item(), &[tombstone]), Ok(Outcome::Deleted));
     }
 
     #[test]
-    fn refuses_what_is_no_cart_and_says_what_is() {
-        for wrong in [
+    fn rejects_invalid_cart_with_expected_format() {
+        for invalid in [
             "",
             "null",
             "[]",
@@ -232,13 +212,10 @@ mod tests {
             "{\"\\ud800\":1}",
             "{a:1}",
         ] {
-            let error = union(&[wrong]).expect_err(wrong);
-            assert!(
-                error.starts_with("a cart is a JSON object of item to quantity"),
-                "{error}"
-            );
-            assert_eq!(union(&["{\"a\":1}", wrong]), Err(error.clone()));
-            assert_eq!(union(&[wrong, "{\"a\":1}"]), Err(error));
+            let error = union(&[invalid]).expect_err(invalid);
+            assert!(error.starts_with("a cart is a JSON object of item to quantity"), "{error}");
+            assert_eq!(union(&["{\"a\":1}", invalid]), Err(error.clone()));
+            assert_eq!(union(&[invalid, "{\"a\":1}"]), Err(error));
         }
         assert!(
             CartUnion::fold(&item(), &[sibling(Some(b"{\"\xff\":1}"), 1, 1, 1)]).is_err(),
@@ -256,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_law_check_finds_nothing() {
+    fn passes_law_check() {
         for seed in 0..4 {
             let decided = conclude(&report::<CartUnion>(seed, 200));
             assert!(decided > 120, "seed {seed} decided {decided}");
@@ -265,7 +242,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lawful(
+        fn satisfies_merge_laws(
             seed: u64,
             rows in vec((any::<bool>(), 0..3u64, 0..3u8), 1..6),
         ) {
@@ -273,16 +250,15 @@ mod tests {
                 .iter()
                 .zip(CartUnion::samples(seed, 6))
                 .zip(1..)
-                .map(|((&(there, written_at, actor), cart), counter)| {
-                    sibling(there.then_some(&cart[..]), written_at, actor, counter)
+                .map(|((&(is_live, written_at, actor), cart), counter)| {
+                    sibling(is_live.then_some(&cart[..]), written_at, actor, counter)
                 })
                 .collect();
             check_siblings(CartUnion::fold, &siblings).map_err(TestCaseError::fail)?;
         }
 
-        /// Any names at all survive the way through JSON.
         #[test]
-        fn any_names(items in proptest::collection::btree_map(".*", any::<u64>(), 0..5)) {
+        fn arbitrary_item_names_round_trip(items in proptest::collection::btree_map(".*", any::<u64>(), 0..5)) {
             let cart = Cart(items);
             prop_assert_eq!(Cart::parse(&cart.to_json()), Ok(cart));
         }

@@ -1,35 +1,32 @@
-//! The cart done right: no addition is lost, and a removal holds.
+//! An observed-remove shopping cart: additions are never lost, and removed items do not reappear.
 //!
 //! Operations are JSON objects:
 //!
 //! | operation | effect |
 //! | --- | --- |
-//! | `{"add":"apple","quantity":2}` | two more; without a quantity, one more |
-//! | `{"set":"apple","quantity":5}` | five, in place of what the operation saw; zero removes |
-//! | `{"remove":"apple"}` | none, of what the operation saw |
+//! | `{"add":"apple","quantity":2}` | adds two; the quantity defaults to one |
+//! | `{"set":"apple","quantity":5}` | replaces the observed quantity with five; zero removes the item |
+//! | `{"remove":"apple"}` | removes the observed quantity |
 //!
-//! The view is the JSON object of item → quantity, items sorted by the bytes of
-//! their UTF-8: `{"apple":5,"pear":1}`.
+//! The view maps items to quantities, with keys sorted by UTF-8 bytes: `{"apple":5,"pear":1}`.
 //!
-//! Promises, of operations that did not see each other:
+//! For concurrent operations:
 //!
-//! - additions add up;
-//! - a removal, and a setting, takes away what it saw and nothing else: an
-//!   addition made meanwhile stays, at its own quantity (the one exception, after
-//!   a long time apart, is told in `state.rs`);
-//! - of two settings the larger counts, so one that was sent twice counts once.
+//! - additions are summed;
+//! - `remove` and `set` affect only the additions that they observed, so a concurrent addition
+//!   survives with its own quantity (the `state` module describes one exception after long
+//!   partitions);
+//! - the larger of two `set` quantities wins, so a retried `set` counts once.
 //!
-//! A tombstone of the whole item contributes nothing, and only tombstones leave
-//! the item deleted: a deletion takes away the versions that it saw (the store
-//! sees to that), and a version that it did not see survives it, whole.
+//! Tombstones are ignored unless all siblings are tombstones. The store discards the versions that
+//! a delete observed, and a concurrent version survives in full.
 //!
-//! The fold of one sibling is that sibling: a state is canonical or refused.
-//! [`OrCart::apply`] refuses an operation with a text that says what is expected, and
-//! [`OrCart::render`] fails only on bytes that no operation and no fold made.
+//! Non-canonical states are rejected, so merging a single sibling returns it unchanged.
+//! [`OrCart::apply`] describes the expected format in its errors, and [`OrCart::render`] fails only
+//! on malformed states.
 //!
-//! Why it is lawful: states are a join semilattice (`state.rs`), the fold is the
-//! join, and an operation only ever moves a state up. Neither times nor dots of
-//! siblings are looked at.
+//! The merge laws hold because states form a join semilattice and operations are inflationary. The
+//! siblings' own timestamps and dots are not used.
 
 use kinfold_reconciler::{
     CountsOnce, DataType, Dice, Event, Item, MAX_EXACT_JSON_INTEGER, Outcome, Sibling, Strict,
@@ -39,7 +36,7 @@ use serde::Deserialize;
 
 use crate::state::State;
 
-/// What a table calls `or-cart`.
+/// The built-in `or-cart` data type.
 pub struct OrCart;
 
 impl DataType for OrCart {
@@ -59,34 +56,25 @@ impl DataType for OrCart {
         operation: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        change(state, operation, event, None)
+        apply_operation(state, operation, event, None)
     }
 
     fn render(state: &[u8]) -> Result<View, String> {
         let quantities = State::decode(state)?.quantities();
         let body = serde_json::to_vec(&quantities).expect("a map of strings to integers is JSON");
-        Ok(View {
-            body,
-            content_type: "application/json",
-        })
+        Ok(View { body, content_type: "application/json" })
     }
 
-    /// Operations for the law check: few items, so that they meet.
+    /// Generates operations on few distinct items, so that they conflict.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        const ITEMS: &[&str] = &[
-            r#""apple""#,
-            r#""pear""#,
-            r#""fig""#,
-            r#""""#,
-            r#""\u00e9\n""#,
-        ];
-        let mut dice = Dice::new(seed);
+        const ITEMS: &[&str] = &[r#""apple""#, r#""pear""#, r#""fig""#, r#""""#, r#""\u00e9\n""#];
+        let mut rng = Dice::new(seed);
         let mut operation = || {
-            let item = dice.pick(ITEMS);
-            match dice.below(8) {
+            let item = rng.pick(ITEMS);
+            match rng.below(8) {
                 0 | 1 => format!(r#"{{"add":{item}}}"#),
-                2 | 3 => format!(r#"{{"add":{item},"quantity":{}}}"#, 1 + dice.below(3)),
-                4 => format!(r#"{{"set":{item},"quantity":{}}}"#, dice.below(3)),
+                2 | 3 => format!(r#"{{"add":{item},"quantity":{}}}"#, 1 + rng.below(3)),
+                4 => format!(r#"{{"set":{item},"quantity":{}}}"#, rng.below(3)),
                 _ => format!(r#"{{"remove":{item}}}"#),
             }
         };
@@ -102,18 +90,19 @@ impl CountsOnce for OrCart {
         state: Option<&[u8]>,
         operation: &[u8],
         event: &Event,
-        name: u64,
+        operation_id: u64,
     ) -> Result<Vec<u8>, String> {
-        change(state, operation, event, Some(name))
+        apply_operation(state, operation, event, Some(operation_id))
     }
 }
 
-/// The state after an operation, which has a name if it may be sent again.
-fn change(
+/// Applies an operation and returns the new state. Retries are deduplicated if `operation_id` is
+/// given.
+fn apply_operation(
     state: Option<&[u8]>,
     operation: &[u8],
     event: &Event,
-    once: Option<u64>,
+    operation_id: Option<u64>,
 ) -> Result<Vec<u8>, String> {
     let operation = Operation::parse(operation)?;
     let mut state = state.map_or_else(|| Ok(State::default()), State::decode)?;
@@ -122,7 +111,7 @@ fn change(
         Operation::Add(_, quantity) => quantity,
         _ => 0,
     };
-    if !state.see_once(event, once, amount)? {
+    if !state.record_operation(event, operation_id, amount)? {
         return Ok(state.encode());
     }
     match &operation {
@@ -144,37 +133,37 @@ impl Operation {
     fn parse(json: &[u8]) -> Result<Operation, String> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
-        struct Fields {
+        struct RawOperation {
             add: Option<String>,
             set: Option<String>,
             remove: Option<String>,
             quantity: Option<u64>,
         }
 
-        let expected = |what: &str| {
+        let expected = |reason: &str| {
             format!(
                 "an operation on a cart is {{\"add\":\"apple\",\"quantity\":2}}, \
-                 {{\"set\":\"apple\",\"quantity\":5}} or {{\"remove\":\"apple\"}}: {what}"
+                 {{\"set\":\"apple\",\"quantity\":5}} or {{\"remove\":\"apple\"}}: {reason}"
             )
         };
-        // serde would take an array for the fields in their order.
+        // Reject arrays, which serde would accept as a struct's fields in order.
         if json.trim_ascii_start().first() != Some(&b'{') {
-            return Err(expected("this is no JSON object"));
+            return Err(expected("expected a JSON object"));
         }
-        let fields: Fields =
+        let fields: RawOperation =
             serde_json::from_slice(json).map_err(|error| expected(&error.to_string()))?;
         let quantity = fields.quantity;
         if quantity.is_some_and(|quantity| quantity > MAX_EXACT_JSON_INTEGER) {
-            return Err(expected("a quantity is at most 9007199254740991"));
+            return Err(expected("quantity must be at most 9007199254740991"));
         }
         match (fields.add, fields.set, fields.remove, quantity) {
-            (Some(_), None, None, Some(0)) => Err(expected("there is no adding of zero")),
+            (Some(_), None, None, Some(0)) => Err(expected("the quantity to add must be positive")),
             (Some(item), None, None, quantity) => Ok(Operation::Add(item, quantity.unwrap_or(1))),
             (None, Some(item), None, Some(quantity)) => Ok(Operation::Set(item, quantity)),
-            (None, Some(_), None, None) => Err(expected("a setting needs its quantity")),
+            (None, Some(_), None, None) => Err(expected("set requires a quantity")),
             (None, None, Some(item), None) => Ok(Operation::Remove(item)),
-            (None, None, Some(_), Some(_)) => Err(expected("a removal has no quantity")),
-            _ => Err(expected("it has just one of the three")),
+            (None, None, Some(_), Some(_)) => Err(expected("remove does not accept a quantity")),
+            _ => Err(expected("expected exactly one of add, set and remove")),
         }
     }
 }

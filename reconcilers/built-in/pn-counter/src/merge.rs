@@ -1,54 +1,46 @@
-//! A counter that goes up and down on every replica, and loses no step.
+//! A PN-counter: any replica can increment or decrement it without losing updates.
 //!
-//! The operation is `{"add":3}` or `{"add":-3}`, an integer of 64 bits; the view
-//! is the number, as JSON: `-3`.
+//! An operation is `{"add":3}` or `{"add":-3}`, with a 64-bit integer. The view is the total as
+//! JSON: `-3`.
 //!
-//! Promises: the view is the sum of the operations that were applied, each once,
-//! in whatever order replicas hear of each other, also where a client sent one again and
-//! several nodes carried it out. A sum that an actor's 64 bits
-//! cannot hold refuses the operation; the sum of all actors cannot overflow. A
-//! tombstone of the whole item contributes nothing, and only tombstones leave
-//! the item deleted: versions that a deletion did not see survive it, whole.
+//! The total counts each operation once, in any merge order, even if several nodes applied a
+//! retried operation. An operation that overflows its actor's 64-bit sum is rejected; the total
+//! cannot overflow. Tombstones are ignored unless all siblings are tombstones, so a version
+//! concurrent with a delete survives in full.
 //!
-//! The fold of one sibling is that sibling: a state is canonical or refused.
-//! [`PnCounter::render`] fails only on bytes that no operation and no fold made.
+//! Non-canonical states are rejected, so merging a single sibling returns it unchanged.
+//! [`PnCounter::render`] fails only on malformed states.
 //!
 //! # State
 //!
-//! One pair for each actor: the dot counter of its last operation, and the sum
-//! of its operations, in place of the two growing sums of the textbook's
-//! PN-counter (Shapiro et al., 2011): a sum that may fall too is safe because its
-//! counter rises. Of two pairs the join takes the one with the greater counter.
+//! The textbook PN-counter (Shapiro et al., 2011) keeps two grow-only sums per actor. This one
+//! keeps a signed sum, versioned by the dot counter of the actor's last operation. A join takes the
+//! sum with the greater counter.
 //!
-//! That is right because an actor's states grow one out of the other. An actor
-//! is one node's, for one item, in one epoch; the node applies an operation to
-//! its own copy, and stores the result only if the copy is still what it read;
-//! a node that may have lost its copy mints under a fresh epoch. So the pair with
-//! the greater counter has counted all that the other has. Gaps between
-//! counters mean nothing: the store spends dots on other things too.
+//! This is correct because an actor's states form a chain. An actor belongs to one node, item and
+//! epoch. The node stores an operation's result only if its local replica has not changed, and
+//! starts a new epoch if it may have lost the replica. The sum with the greater counter therefore
+//! includes the other. Counters can have gaps, because the store also uses dots for other writes.
 //!
-//! A deletion of the whole item starts the sums again from zero, under higher
-//! counters, wherever it was seen.
+//! On nodes that have seen the item deleted, sums restart from zero with higher counters.
 //!
-//! # Operations that are sent again
+//! # Retried operations
 //!
-//! Beside its sum each actor has the names of the operations that it counted lately, with
-//! their amounts ([`kinfold_reconciler::names`]). One that several actors have counted is in the
-//! sum of each, so the view takes it off again, but for one. The lowest of them keeps it: any
-//! other that sees it there takes it out of its own sum with its next operation. So whoever took
-//! it back had seen it counted, and so has every state that has heard of that; in the end exactly
-//! one is left, in whatever order states met.
+//! Each actor also records the ids and amounts of its recent operations
+//! ([`kinfold_reconciler::names`]). If several actors applied an operation, the view subtracts all
+//! but one of the duplicates. The lowest actor keeps the amount; each other actor that sees the
+//! duplicate reverts it with its next operation. Any state that includes a revert also includes the
+//! lower actor's amount, so exactly one remains in any merge order.
 //!
 //! ```text
-//! ┌─────────┬─────────┬─ each actor, ascending ─────────────┬─ its names, if any ──────────┐
-//! │ version │ entries │ length │ actor │ counter │ sum      │ length │ actor, names │ counter │ 0 │
-//! │ 01      │ varint  │ varint │ bytes │ varint  │ zigzag   │ as if this were an actor         │
-//! └─────────┴─────────┴─────────────────────────────────────┴──────────────────────────────┘
+//! ┌─────────┬─────────┬─ each actor, ascending ───────────┬─ its deduplication records, if any ───┐
+//! │ version │ entries │ length │ actor │ counter │ sum    │ length │ actor, records │ counter │ 0 │
+//! │ 01      │ varint  │ varint │ bytes │ varint  │ zigzag │ encoded as a pseudo-actor             │
+//! └─────────┴─────────┴───────────────────────────────────┴───────────────────────────────────────┘
 //! ```
 //!
-//! Why it is lawful: of one actor, pairs are totally ordered by (counter, sum),
-//! the join is the maximum of each actor, and an operation only raises a pair. An actor's names
-//! go with its pair.
+//! The merge laws hold because the join is the per-actor maximum of `(counter, sum)`, which
+//! operations only increase. An actor's deduplication records follow the winning pair.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +53,7 @@ use serde::Deserialize;
 
 const VERSION: u8 = 1;
 
-/// What a table calls `pn-counter`.
+/// The built-in `pn-counter` data type.
 pub struct PnCounter;
 
 impl DataType for PnCounter {
@@ -90,17 +82,16 @@ impl DataType for PnCounter {
         })
     }
 
-    /// Operations for the law check: small, so that sums collide, and now and then
-    /// large, so that they come near the edge.
+    /// Generates mostly small deltas, so that sums collide, and occasionally very large ones.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        let mut dice = Dice::new(seed);
+        let mut rng = Dice::new(seed);
         let mut operation = || {
-            let step = match dice.below(16) {
+            let delta = match rng.below(16) {
                 0 => i64::from(i32::MAX),
                 1 => i64::from(i32::MIN),
-                _ => dice.below(7) as i64 - 3,
+                _ => rng.below(7) as i64 - 3,
             };
-            format!("{{\"add\":{step}}}").into_bytes()
+            format!("{{\"add\":{delta}}}").into_bytes()
         };
         (0..count).map(|_| operation()).collect()
     }
@@ -114,42 +105,43 @@ impl CountsOnce for PnCounter {
         state: Option<&[u8]>,
         operation: &[u8],
         event: &Event,
-        name: u64,
+        operation_id: u64,
     ) -> Result<Vec<u8>, String> {
-        add(state, operation, event, Some(name))
+        add(state, operation, event, Some(operation_id))
     }
 }
 
-/// The state after an operation, which has a name if it may be sent again.
+/// Applies an operation and returns the new state. Retries are deduplicated if `operation_id` is
+/// given.
 fn add(
     state: Option<&[u8]>,
     operation: &[u8],
     event: &Event,
-    name: Option<u64>,
+    operation_id: Option<u64>,
 ) -> Result<Vec<u8>, String> {
-    let step = parse(operation)?;
+    let delta = parse(operation)?;
     let mut state = state.map_or_else(|| Ok(State::default()), State::decode)?;
-    if name.is_some_and(|name| state.names.contains(name)) {
+    if operation_id.is_some_and(|operation_id| state.dedup_log.contains(operation_id)) {
         return Ok(state.encode());
     }
     let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
-    let twins = state.names.twins();
-    let yielded = state.names.yielded(actor, &twins, None);
-    let yielded: i128 = yielded.iter().map(|named| i128::from(named.amount)).sum();
-    let pair = state.pairs.entry(actor).or_default();
-    if counter <= pair.counter {
+    let duplicates = state.dedup_log.twins();
+    let reverted = state.dedup_log.yielded(actor, &duplicates, None);
+    let reverted: i128 = reverted.iter().map(|record| i128::from(record.amount)).sum();
+    let actor_sum = state.sums.entry(actor).or_default();
+    if counter <= actor_sum.counter {
         return Err(format!(
-            "an operation needs a fresh dot: {counter} is not above {}, which its actor has used",
-            pair.counter
+            "an operation needs a fresh dot: counter {counter} is not above its actor's latest, {}",
+            actor_sum.counter
         ));
     }
-    let sum = i128::from(pair.sum) - yielded + i128::from(step);
+    let sum = i128::from(actor_sum.sum) - reverted + i128::from(delta);
     let sum = i64::try_from(sum)
-        .map_err(|_| format!("adding {step} would take the counter out of 64 bits on this node"))?;
-    *pair = Pair { counter, sum };
-    if let Some(name) = name {
-        let operation = (name, 0, step);
-        state.names.note(actor, operation, event.written_at, &twins);
+        .map_err(|_| format!("adding {delta} would overflow the counter's 64 bits on this node"))?;
+    *actor_sum = ActorSum { counter, sum };
+    if let Some(operation_id) = operation_id {
+        let operation = (operation_id, 0, delta);
+        state.dedup_log.note(actor, operation, event.written_at, &duplicates);
     }
     Ok(state.encode())
 }
@@ -157,59 +149,54 @@ fn add(
 fn parse(json: &[u8]) -> Result<i64, String> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Fields {
+    struct RawOperation {
         add: i64,
     }
 
-    let expected = |what: &str| {
-        format!("an operation on a counter is {{\"add\":-3}}, an integer of 64 bits: {what}")
+    let expected = |reason: &str| {
+        format!("an operation on a counter is {{\"add\":-3}}, with a 64-bit integer: {reason}")
     };
-    // serde would take an array for the fields in their order.
+    // Reject arrays, which serde would accept as a struct's fields in order.
     if json.trim_ascii_start().first() != Some(&b'{') {
-        return Err(expected("this is no JSON object"));
+        return Err(expected("expected a JSON object"));
     }
-    let fields: Fields =
+    let fields: RawOperation =
         serde_json::from_slice(json).map_err(|error| expected(&error.to_string()))?;
     Ok(fields.add)
 }
 
-/// A pair for each actor. Actors are borrowed from the bytes that were decoded.
+/// A decoded counter with one sum per actor. Actors borrow from the encoded state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State<'a> {
-    pairs: BTreeMap<&'a [u8], Pair>,
-    names: Names<'a>,
+    sums: BTreeMap<&'a [u8], ActorSum>,
+    dedup_log: Names<'a>,
 }
 
-/// Greater is later: the counter decides. (The sum is in the order for states
-/// that no store makes, two sums under one dot, so that these too are joined the
-/// same way everywhere.)
+/// One actor's sum, versioned by its dot counter. Nodes never write two sums with the same counter,
+/// but comparing the sum second keeps the join commutative even then.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Pair {
+struct ActorSum {
     counter: u64,
     sum: i64,
 }
 
 impl<'a> State<'a> {
-    /// The sum over all actors, in which each operation counts once.
+    /// Returns the sum over all actors, minus duplicated operations.
     fn total(&self) -> i128 {
-        let sums = self.pairs.values().map(|pair| i128::from(pair.sum));
-        let twins = self.names.twins();
-        let again = twins.values().flat_map(|group| &group[1..]);
-        sums.sum::<i128>()
-            - again
-                .map(|(_, named)| i128::from(named.amount))
-                .sum::<i128>()
+        let sums = self.sums.values().map(|actor_sum| i128::from(actor_sum.sum));
+        let duplicates = self.dedup_log.twins();
+        let duplicated = duplicates.values().flat_map(|group| &group[1..]);
+        sums.sum::<i128>() - duplicated.map(|(_, record)| i128::from(record.amount)).sum::<i128>()
     }
 
     fn join(mut self, other: State<'a>) -> State<'a> {
-        let newest = |pairs: &BTreeMap<&[u8], Pair>, actor: &[u8]| {
-            pairs.get(actor).map_or(0, |pair| pair.counter)
+        let newest = |sums: &BTreeMap<&[u8], ActorSum>, actor: &[u8]| {
+            sums.get(actor).map_or(0, |actor_sum| actor_sum.counter)
         };
-        self.names.join(other.names, |actor| {
-            (newest(&self.pairs, actor), newest(&other.pairs, actor))
-        });
-        for (actor, theirs) in other.pairs {
-            let ours = self.pairs.entry(actor).or_default();
+        self.dedup_log
+            .join(other.dedup_log, |actor| (newest(&self.sums, actor), newest(&other.sums, actor)));
+        for (actor, theirs) in other.sums {
+            let ours = self.sums.entry(actor).or_default();
             *ours = theirs.max(*ours);
         }
         self
@@ -217,13 +204,13 @@ impl<'a> State<'a> {
 
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
-        varint::put(&mut out, (self.pairs.len() + self.names.len()) as u64);
-        for (actor, pair) in &self.pairs {
+        varint::put(&mut out, (self.sums.len() + self.dedup_log.len()) as u64);
+        for (actor, actor_sum) in &self.sums {
             varint::put_bytes(&mut out, actor);
-            varint::put(&mut out, pair.counter);
-            varint::put_signed(&mut out, pair.sum);
-            if self.names.encode(actor, &mut out) {
-                varint::put(&mut out, pair.counter);
+            varint::put(&mut out, actor_sum.counter);
+            varint::put_signed(&mut out, actor_sum.sum);
+            if self.dedup_log.encode(actor, &mut out) {
+                varint::put(&mut out, actor_sum.counter);
                 varint::put_signed(&mut out, 0);
             }
         }
@@ -231,32 +218,29 @@ impl<'a> State<'a> {
     }
 
     fn decode(bytes: &'a [u8]) -> Result<State<'a>, String> {
-        read(bytes).map_err(|fault| format!("this is not the state of a pn-counter: {fault}"))
+        decode_state(bytes).map_err(|error| format!("invalid pn-counter state: {error}"))
     }
 }
 
-fn read(bytes: &[u8]) -> Result<State<'_>, Fault> {
+fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
     let mut reader = Reader::new(bytes);
     if reader.byte()? != VERSION {
-        return Err("its first byte names no version that this module knows");
+        return Err("unknown format version");
     }
     let mut state = State::default();
-    let (mut before, mut last) = (None, None);
+    let (mut previous, mut last) = (None, None);
     for _ in 0..reader.number()? {
         let entry = reader.bytes()?;
-        let pair = Pair {
-            counter: reader.number()?,
-            sum: reader.signed()?,
-        };
-        if pair.counter == 0 || before.is_some_and(|before| before >= entry) {
+        let actor_sum = ActorSum { counter: reader.number()?, sum: reader.signed()? };
+        if actor_sum.counter == 0 || previous.is_some_and(|previous| previous >= entry) {
             return Err("actors are not in order");
         }
-        before = Some(entry);
-        if !state.names.decode(last, entry, pair.counter)? {
-            last = Some((entry, pair.counter));
-            state.pairs.insert(entry, pair);
-        } else if pair.sum != 0 {
-            return Err("names have a sum");
+        previous = Some(entry);
+        if !state.dedup_log.decode(last, entry, actor_sum.counter)? {
+            last = Some((entry, actor_sum.counter));
+            state.sums.insert(entry, actor_sum);
+        } else if actor_sum.sum != 0 {
+            return Err("a deduplication entry has a nonzero sum");
         }
     }
     reader.end()?;
@@ -265,7 +249,7 @@ fn read(bytes: &[u8]) -> Result<State<'_>, Fault> {
 
 #[cfg(test)]
 mod tests {
-    use kinfold_histories::{Histories, Model, crowd};
+    use kinfold_histories::{Histories, Model, run_workload};
     use kinfold_reconciler::Dot;
     use kinfold_reconciler::names::{KEPT_US, MAX_NAMES};
     use kinfold_reconciler::testing::{Replica, event, item, join, view};
@@ -273,11 +257,11 @@ mod tests {
 
     use super::*;
 
-    fn add(state: Option<&[u8]>, step: i64, actor: u8, counter: u64) -> Result<Vec<u8>, String> {
+    fn add(state: Option<&[u8]>, delta: i64, actor: u8, counter: u64) -> Result<Vec<u8>, String> {
         PnCounter::apply(
             &item(),
             state,
-            format!("{{\"add\":{step}}}").as_bytes(),
+            format!("{{\"add\":{delta}}}").as_bytes(),
             &event(actor, counter),
         )
     }
@@ -286,50 +270,40 @@ mod tests {
     fn counts_up_and_down() {
         let one = add(None, 5, 1, 1).unwrap();
         let two = add(Some(&one), -8, 1, 7).unwrap();
-        assert_eq!(
-            (view::<PnCounter>(&one), view::<PnCounter>(&two)),
-            ("5".into(), "-3".into())
-        );
+        assert_eq!((view::<PnCounter>(&one), view::<PnCounter>(&two)), ("5".into(), "-3".into()));
     }
 
     #[test]
-    fn concurrent_steps_count_once_each() {
+    fn concurrent_additions_count_once_each() {
         let base = add(None, 10, 1, 1).unwrap();
         let left = add(Some(&base), -4, 1, 2).unwrap();
         let right = add(Some(&base), 3, 2, 2).unwrap();
         assert_eq!(view::<PnCounter>(&join::<PnCounter>(&[&left, &right])), "9");
-        assert_eq!(
-            view::<PnCounter>(&join::<PnCounter>(&[&right, &left, &base, &right])),
-            "9"
-        );
+        assert_eq!(view::<PnCounter>(&join::<PnCounter>(&[&right, &left, &base, &right])), "9");
     }
 
-    /// A sum that fell is still the later one: its counter says so.
     #[test]
-    fn the_later_pair_wins_not_the_larger_sum() {
+    fn newer_counter_wins_over_larger_sum() {
         let high = add(None, 10, 1, 1).unwrap();
         let low = add(Some(&high), -9, 1, 2).unwrap();
         assert_eq!(view::<PnCounter>(&join::<PnCounter>(&[&high, &low])), "1");
     }
 
     #[test]
-    fn an_overflow_refuses_the_operation_and_the_total_is_exact() {
+    fn an_overflow_rejects_the_operation_and_the_total_is_exact() {
         let full = add(None, i64::MAX, 1, 1).unwrap();
         assert!(add(Some(&full), 1, 1, 2).unwrap_err().contains("64 bits"));
         assert!(add(Some(&full), -1, 1, 2).is_ok());
         let fuller = add(Some(&full), i64::MAX, 2, 2).unwrap();
-        assert_eq!(
-            view::<PnCounter>(&fuller),
-            (2 * i128::from(i64::MAX)).to_string()
-        );
+        assert_eq!(view::<PnCounter>(&fuller), (2 * i128::from(i64::MAX)).to_string());
         let empty = add(None, i64::MIN, 1, 1).unwrap();
         assert_eq!(view::<PnCounter>(&empty), i64::MIN.to_string());
         assert!(add(Some(&empty), -1, 1, 2).is_err());
     }
 
     #[test]
-    fn refuses_what_is_no_operation_and_says_what_is() {
-        for wrong in [
+    fn rejects_invalid_operation_with_expected_format() {
+        for invalid in [
             "",
             "{}",
             "3",
@@ -343,40 +317,31 @@ mod tests {
             "{\"add\":1,\"sub\":2}",
             "{\"add\":1}}",
         ] {
-            let error =
-                PnCounter::apply(&item(), None, wrong.as_bytes(), &event(1, 1)).expect_err(wrong);
-            assert!(
-                error.starts_with("an operation on a counter is {\"add\":-3}"),
-                "{error}"
-            );
+            let error = PnCounter::apply(&item(), None, invalid.as_bytes(), &event(1, 1))
+                .expect_err(invalid);
+            assert!(error.starts_with("an operation on a counter is {\"add\":-3}"), "{error}");
         }
     }
 
     #[test]
-    fn refuses_states_that_it_did_not_make() {
+    fn rejects_malformed_states() {
         let good = add(None, 1, 1, 1).unwrap();
         for cut in 0..good.len() {
             assert!(PnCounter::render(&good[..cut]).is_err(), "cut at {cut}");
         }
-        assert!(
-            PnCounter::render(&[&good[..], &[0]].concat()).is_err(),
-            "bytes left over"
-        );
+        assert!(PnCounter::render(&[&good[..], &[0]].concat()).is_err(), "bytes left over");
         let error = PnCounter::render(b"17").unwrap_err();
-        assert!(
-            error.starts_with("this is not the state of a pn-counter: "),
-            "{error}"
-        );
+        assert!(error.starts_with("invalid pn-counter state: "), "{error}");
         assert!(
             PnCounter::render(&[1, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1])
                 .is_err()
         );
     }
 
-    /// One pair for each actor, whatever the number of operations.
+    /// The state has one sum per actor, regardless of the number of operations.
     #[test]
     fn states_stay_small() {
-        let (mut replicas, largest) = crowd::<PnCounter>(|_, _| r#"{"add":7}"#.to_owned());
+        let (mut replicas, largest) = run_workload::<PnCounter>(|_, _| r#"{"add":7}"#.to_owned());
         let mut last = replicas.remove(0);
         for replica in &replicas {
             last.receive(replica);
@@ -385,69 +350,71 @@ mod tests {
         assert!(largest < 128, "{largest} bytes");
     }
 
-    /// Every operation that a replica has heard of, by its name or else by its dot.
+    /// A reference model that stores every operation, by operation id if it has one and otherwise
+    /// by dot.
     #[derive(Clone, Default)]
-    struct Steps {
-        single: BTreeMap<Dot, i64>,
-        named: BTreeMap<u64, i64>,
+    struct CounterModel {
+        by_dot: BTreeMap<Dot, i64>,
+        by_operation_id: BTreeMap<u64, i64>,
     }
 
     #[derive(Clone, Debug)]
     enum Step {
         Add(i64),
-        /// One that clients send again: the same name is the same operation.
-        Again(u64),
+        /// A retryable operation with this id.
+        Retryable(u64),
     }
 
-    impl Model<PnCounter> for Steps {
+    impl Model<PnCounter> for CounterModel {
         type Step = Step;
 
         fn step(&mut self, replica: &mut Replica<PnCounter>, step: &Step) {
             match *step {
                 Step::Add(step) => {
                     replica.does(&format!("{{\"add\":{step}}}"));
-                    self.single.insert(replica.dot(), step);
+                    self.by_dot.insert(replica.dot(), step);
                 }
-                Step::Again(name) => {
-                    // No two sums of these are equal.
-                    let step = 100 << name;
-                    replica.does_once(&format!("{{\"add\":{step}}}"), name);
-                    self.named.insert(name, step);
+                Step::Retryable(operation_id) => {
+                    // Powers of two give every subset of operations a distinct sum.
+                    let step = 100 << operation_id;
+                    replica.does_once(&format!("{{\"add\":{step}}}"), operation_id);
+                    self.by_operation_id.insert(operation_id, step);
                 }
             }
         }
 
-        fn hear(&mut self, other: &Steps) {
-            self.single.extend(other.single.clone());
-            self.named.extend(other.named.clone());
+        fn merge_from(&mut self, other: &CounterModel) {
+            self.by_dot.extend(other.by_dot.clone());
+            self.by_operation_id.extend(other.by_operation_id.clone());
         }
 
         fn view(&self) -> Option<String> {
-            let all = self.single.values().chain(self.named.values());
+            let all = self.by_dot.values().chain(self.by_operation_id.values());
             Some(all.sum::<i64>().to_string())
         }
     }
 
-    fn histories() -> Histories<PnCounter, Steps> {
+    fn histories() -> Histories<PnCounter, CounterModel> {
         Histories::new((-3..4i64).prop_map(Step::Add))
     }
 
     kinfold_histories::tests!(PnCounter, histories(), r#"{"add":1}"#);
 
     #[test]
-    fn what_is_sent_again_counts_once_wherever_it_is_carried_out() {
+    fn retries_are_deduplicated_across_replicas() {
         let steps = prop_oneof![
             1 => (-3..4i64).prop_map(Step::Add),
-            2 => (0..6u64).prop_map(Step::Again),
+            2 => (0..6u64).prop_map(Step::Retryable),
         ];
-        let histories = Histories::<PnCounter, Steps>::new(steps);
-        histories.do_as_the_model();
-        histories.are_lawful_as_a_data_type();
+        let histories = Histories::<PnCounter, CounterModel>::new(steps);
+        histories.check_against_model();
+        histories.check_data_type_law();
     }
 
-    /// Whatever else each node counts while they do not hear each other, up to the bound.
+    /// A retry across a partition is deduplicated as long as each node applies fewer than
+    /// `MAX_NAMES` other operations.
     #[test]
-    fn three_that_were_apart_agree_on_the_sum_of_distinct_additions() {
+    fn retry_on_three_partitioned_replicas_counts_once() {
         for (others, expected) in [(MAX_NAMES - 1, true), (MAX_NAMES, false)] {
             let mut replicas: Vec<Replica<PnCounter>> = (1..=3).map(Replica::new).collect();
             for (at, replica) in (1..).zip(&mut replicas) {
@@ -456,27 +423,27 @@ mod tests {
                     replica.does_once(r#"{"add":1}"#, at << 32 | other);
                 }
             }
-            let mut whole = replicas.remove(0);
+            let mut merged = replicas.remove(0);
             for replica in &replicas {
-                whole.receive(replica);
+                merged.receive(replica);
             }
             let sum = (1 + 3 * others).to_string();
-            assert_eq!(whole.view() == sum, expected, "{others} others");
-            // It stays so when one of them has long forgotten what was sent again.
+            assert_eq!(merged.view() == sum, expected, "{others} others");
+            // The total must not change after a replica has evicted the retried operation's id.
             for other in 0..2 * MAX_NAMES as u64 {
-                whole.does_once(r#"{"add":0}"#, 9 << 32 | other);
+                merged.does_once(r#"{"add":0}"#, 9 << 32 | other);
             }
-            assert_eq!(whole.view() == sum, expected, "{others} others, and later");
+            assert_eq!(merged.view() == sum, expected, "{others} others, and later");
         }
     }
 
-    /// A busy counter carries the newest names of its nodes, and one that is seldom written
-    /// those of a day.
+    /// A busy counter retains only the newest operation ids, and an idle one only those of the last
+    /// day.
     #[test]
-    fn names_are_bounded_by_number_and_time() {
+    fn dedup_log_is_bounded_by_count_and_age() {
         let (mut replica, day) = (Replica::<PnCounter>::new(1), KEPT_US);
-        for name in 0..10_000 {
-            replica.at(day + name).does_once(r#"{"add":1}"#, name);
+        for operation_id in 0..10_000 {
+            replica.at(day + operation_id).does_once(r#"{"add":1}"#, operation_id);
         }
         let size = replica.state().unwrap().len();
         assert!(size < 11 * MAX_NAMES + 64, "{size} bytes");

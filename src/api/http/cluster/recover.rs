@@ -24,7 +24,7 @@ impl Endpoint {
             r#"{
   "post": {
     "tags": ["cluster"], "operationId": "recoverCluster",
-    "summary": "Go on without nodes that are gone for good",
+    "summary": "Recover from the permanent loss of nodes",
     "parameters": [
       {
         "name": "lost", "in": "query", "required": true, "schema": {"type": "string"},
@@ -36,7 +36,7 @@ impl Endpoint {
     "responses": {
       "200": {
         "description": [
-          "Decided and durable: the lost nodes are removed, and strict tables go on with what the others",
+          "Decided and durable: the lost nodes are removed, and strict tables continue with what the others",
           "have."
         ],
         "content": {
@@ -48,7 +48,7 @@ impl Endpoint {
                 "type": "array", "items": {"type": "integer"},
                 "description": "Those of strict tables that may lack their last writes."
               },
-              "says": {"type": "string", "description": "The same in words."}
+              "says": {"type": "string", "description": "A human-readable summary."}
             },
             "required": ["lost", "partitions", "says"]
           }
@@ -70,12 +70,12 @@ async fn recover(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let lost: Vec<&str> = lost.map(str::trim).filter(|name| !name.is_empty()).collect();
     if lost.is_empty() {
         return Err(Problem::bad_request(format_args!(
-            "lost is missing: it names the nodes that are gone for good, like ?lost=a,b"
+            "lost is missing: list the nodes that are permanently lost, like ?lost=a,b"
         )));
     }
     let recovered = node.recover(&lost).await?;
     let names: Vec<Value> = recovered.lost_nodes.iter().map(|name| json!(**name)).collect();
-    let change = format!("members: {} are given up", recovered.lost_nodes.join(", "));
+    let change = format!("members: {} are declared lost", recovered.lost_nodes.join(", "));
     audit::record_change(request, node.name(), &change);
     let document = json!({
         "lost": names,

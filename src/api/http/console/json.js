@@ -1,13 +1,13 @@
 /**
- * JSON as it was written: `JSON.parse` rounds long numbers, and a page that shows a rounded
- * number, or writes it back, lies.
+ * Lossless JSON handling. `JSON.parse` rounds long numbers, which would make the console display
+ * and write back wrong values.
  */
 
-/** How many digits every double keeps. */
-const SURE_DIGITS = 15;
+/** The number of significant decimal digits that a double always preserves. */
+const MAX_SAFE_DIGITS = 15;
 
-/** A number that a double does not hold. */
-class Digits {
+/** The source text of a number that may not fit in a double. */
+class RawNumber {
   /** @param {string} source */
   constructor(source) {
     this.source = source;
@@ -15,7 +15,7 @@ class Digits {
 }
 
 /**
- * Reads JSON. Numbers keep their digits in browsers that tell them.
+ * Parses JSON, preserving long numbers if the browser passes source text to the reviver.
  * @param {string} text
  * @returns {any}
  */
@@ -29,20 +29,20 @@ export function parse(text) {
     const source = context?.source;
     if (typeof value !== 'number' || source === undefined || String(value) === source) return value;
     const digits = source.replace(/[eE].*$/u, '').replace(/^-?[0.]*|\./gu, '');
-    const isHeld = Number.isFinite(value) && digits.length <= SURE_DIGITS;
-    return isHeld ? value : new Digits(source);
+    const fitsInDouble = Number.isFinite(value) && digits.length <= MAX_SAFE_DIGITS;
+    return fitsInDouble ? value : new RawNumber(source);
   };
   return JSON.parse(text, /** @type {(name: string, value: any) => any} */ (keepDigits));
 }
 
 /**
- * JSON on one line. Stops soon after `limit` characters, since nobody reads more in a list.
+ * Serializes a value as single-line JSON, truncating it shortly after `limit` characters.
  * @param {unknown} value
  * @param {number} [limit]
  * @returns {string}
  */
 export function compact(value, limit = Infinity) {
-  if (value instanceof Digits) return value.source;
+  if (value instanceof RawNumber) return value.source;
   if (typeof value === 'string' && value.length > limit) {
     return `${JSON.stringify(value.slice(0, limit)).slice(0, -1)}…`;
   }
@@ -61,37 +61,36 @@ export function compact(value, limit = Infinity) {
 }
 
 /**
- * The same JSON, with a line for each member. Works on the text, and so changes nothing in it but
- * the space between its parts.
+ * Pretty-prints JSON text without parsing its values, so that only whitespace changes.
  * @param {string} text valid JSON
  */
 export function indent(text) {
-  const parts = text.match(/"[^"\\]*(?:\\.[^"\\]*)*"|[[\]{},:]|[^\s"[\]{},:]+/gu) ?? [];
+  const tokens = text.match(/"[^"\\]*(?:\\.[^"\\]*)*"|[[\]{},:]|[^\s"[\]{},:]+/gu) ?? [];
   let depth = 0;
-  let shown = '';
-  const line = () => `\n${'  '.repeat(depth)}`;
-  parts.forEach((part, place) => {
-    const before = parts[place - 1];
-    const isOpened = before === '{' || before === '[';
-    if (part === '}' || part === ']') {
+  let output = '';
+  const newline = () => `\n${'  '.repeat(depth)}`;
+  tokens.forEach((token, index) => {
+    const previous = tokens[index - 1];
+    const isOpened = previous === '{' || previous === '[';
+    if (token === '}' || token === ']') {
       depth -= 1;
-      shown += isOpened ? part : line() + part;
+      output += isOpened ? token : newline() + token;
     } else {
-      if (isOpened) shown += line();
-      if (part === '{' || part === '[') depth += 1;
-      shown += part;
-      if (part === ',') shown += line();
-      if (part === ':') shown += ' ';
+      if (isOpened) output += newline();
+      if (token === '{' || token === '[') depth += 1;
+      output += token;
+      if (token === ',') output += newline();
+      if (token === ':') output += ' ';
     }
   });
-  return shown;
+  return output;
 }
 
 /**
- * Whether a content type says that its bytes are JSON.
+ * Returns whether a content type denotes JSON.
  * @param {string | null | undefined} type
  */
 export function isJson(type) {
-  const bare = (type ?? '').split(';')[0]?.trim().toLowerCase() ?? '';
-  return bare === 'application/json' || bare.endsWith('+json');
+  const mediaType = (type ?? '').split(';')[0]?.trim().toLowerCase() ?? '';
+  return mediaType === 'application/json' || mediaType.endsWith('+json');
 }

@@ -1,24 +1,24 @@
 /**
- * The ring, drawn: each partition is a place on the circle, and its owners are the tracks, the
- * preferred one outside.
+ * Draws the hash ring. Each partition is a sector with one concentric track per replica. The
+ * outermost track is the first primary.
  */
 import { h, svg } from './dom.js';
-import { counted, number } from './text.js';
+import { pluralize, formatNumber } from './text.js';
 
 /** @typedef {import('./types.js').Ring} Ring */
 
-/** How many nodes have a colour of their own: more cannot be told apart. */
-const COLOURS = 8;
-/** How many places are drawn at most: finer ones are thinner than a pixel. */
-const MAX_PLACES = 1024;
-/** How many owners of a partition are drawn: the others have no room. */
+/** The number of distinguishable node colours. Additional nodes are grey. */
+const COLOUR_COUNT = 8;
+/** The maximum number of sectors. With more, each would be narrower than a pixel. */
+const MAX_SECTORS = 1024;
+/** The maximum number of replicas per partition that fit in the drawing. */
 const MAX_TRACKS = 5;
 const SIZE = 320;
-const OUTER = 150;
-const INNER = 78;
+const OUTER_RADIUS = 150;
+const INNER_RADIUS = 78;
 
 /**
- * @param {number} turn from 0 to 1, from the top clockwise
+ * @param {number} turn the fraction of a full circle, clockwise from the top
  * @param {number} radius
  */
 function point(turn, radius) {
@@ -29,14 +29,14 @@ function point(turn, radius) {
 }
 
 /**
- * A piece of a track.
+ * Returns the SVG path for one arc of a track.
  * @param {number} from
  * @param {number} to
  * @param {number} outer
  * @param {number} inner
  */
 function arc(from, to, outer, inner) {
-  // A whole circle has no beginning, and would not be drawn.
+  // SVG omits an arc whose endpoints coincide, so stop just short of a full circle.
   const end = Math.min(to, from + 0.9999);
   const large = end - from > 0.5 ? 1 : 0;
   return [
@@ -48,91 +48,91 @@ function arc(from, to, outer, inner) {
 }
 
 /**
- * The colour of a node: by its name, so that it is the same whichever node is asked.
+ * Returns a node's colour class. Assigning colours in name order keeps them the same on all nodes.
  * @param {Ring} ring
  * @param {string | undefined} name
  */
 function colour(ring, name) {
-  const place = ring.nodes
+  const index = ring.nodes
     .map(({ node }) => node)
     .sort()
     .indexOf(name ?? '');
-  return place >= 0 && place < COLOURS ? `n${place}` : 'n-other';
+  return index >= 0 && index < COLOUR_COUNT ? `n${index}` : 'n-other';
 }
 
 /**
- * For each node the pieces that it has on a track.
+ * Returns each node's arcs on a track, joining adjacent partitions.
  * @param {Ring} ring
  * @param {number} track
  */
-function pieces(ring, track) {
-  const places = Math.min(ring.owners.length, MAX_PLACES);
-  const step = ring.owners.length / places;
+function arcsByNode(ring, track) {
+  const sectorCount = Math.min(ring.owners.length, MAX_SECTORS);
+  const step = ring.owners.length / sectorCount;
   /** @type {Map<number, [number, number][]>} */
-  const found = new Map();
-  let begun = 0;
-  /** @param {number} place */
-  const owner = (place) => ring.owners[Math.floor(place * step)]?.[track];
-  for (let place = 1; place <= places; place += 1) {
-    if (place < places && owner(place) === owner(begun)) continue;
-    const node = owner(begun);
+  const result = new Map();
+  let arcStart = 0;
+  /** @param {number} index */
+  const primaryAt = (index) => ring.owners[Math.floor(index * step)]?.[track];
+  for (let index = 1; index <= sectorCount; index += 1) {
+    if (index < sectorCount && primaryAt(index) === primaryAt(arcStart)) continue;
+    const node = primaryAt(arcStart);
     if (node !== undefined) {
-      const pieces = found.get(node) ?? [];
-      pieces.push([begun / places, place / places]);
-      found.set(node, pieces);
+      const arcs = result.get(node) ?? [];
+      arcs.push([arcStart / sectorCount, index / sectorCount]);
+      result.set(node, arcs);
     }
-    begun = place;
+    arcStart = index;
   }
-  return found;
+  return result;
 }
 
 /**
  * @param {Ring} ring
- * @param {{ partition?: number | null, picked?: string | null }} [options] what to point at: a
- *   partition, and the node whose pieces stand out
+ * @param {{ partition?: number | null, selected?: string | null }} [options] the partition to mark
+ *   and the node to highlight
  */
-export function drawRing(ring, { partition = null, picked = null } = {}) {
+export function drawRing(ring, { partition = null, selected = null } = {}) {
   const tracks = Math.min(Math.max(0, ...ring.owners.map((owners) => owners.length)), MAX_TRACKS);
-  const width = (OUTER - INNER) / Math.max(tracks, 1);
-  const words = `The ring of ${counted(ring.partitions, 'partition')} and their owners. The table beside it says the same.`;
+  const width = (OUTER_RADIUS - INNER_RADIUS) / Math.max(tracks, 1);
+  const label = `Hash ring with ${pluralize(ring.partitions, 'partition')}. The adjacent table lists the partitions per node.`;
   const drawing = svg('svg', {
     viewBox: `0 0 ${SIZE} ${SIZE}`,
     role: 'img',
-    'aria-label': words,
-    class: picked === null ? 'ring' : 'ring has-pick',
+    'aria-label': label,
+    class: selected === null ? 'ring' : 'ring has-selection',
   });
   for (let track = 0; track < tracks; track += 1) {
-    const outer = OUTER - track * width;
-    for (const [node, parts] of pieces(ring, track)) {
+    const outer = OUTER_RADIUS - track * width;
+    for (const [node, parts] of arcsByNode(ring, track)) {
       const d = parts.map(([from, to]) => arc(from, to, outer, outer - width + 2)).join('');
       const name = ring.nodes[node]?.node;
-      const more = picked !== null && name === picked ? ' picked' : '';
-      drawing.append(svg('path', { d, class: colour(ring, name) + more }));
+      const selectedClass = selected !== null && name === selected ? ' selected' : '';
+      drawing.append(svg('path', { d, class: colour(ring, name) + selectedClass }));
     }
   }
   const middle = { x: SIZE / 2, 'text-anchor': 'middle' };
   if (partition === null) {
     drawing.append(
-      svg('text', { ...middle, y: SIZE / 2 + 4, class: 'large' }, number(ring.partitions)),
+      svg('text', { ...middle, y: SIZE / 2 + 4, class: 'large' }, formatNumber(ring.partitions)),
       svg('text', { ...middle, y: SIZE / 2 + 22 }, 'partitions'),
     );
   } else {
     const turn = (partition + 0.5) / ring.partitions;
-    const d = `M${point(turn, INNER - 16)}L${point(turn, OUTER + 8)}`;
+    const d = `M${point(turn, INNER_RADIUS - 16)}L${point(turn, OUTER_RADIUS + 8)}`;
     drawing.append(
       svg('path', { d, class: 'needle' }),
-      svg('text', { ...middle, y: SIZE / 2 + 4, class: 'large' }, number(partition)),
-      svg('text', { ...middle, y: SIZE / 2 + 22 }, `of ${number(ring.partitions)}`),
+      svg('text', { ...middle, y: SIZE / 2 + 4, class: 'large' }, formatNumber(partition)),
+      svg('text', { ...middle, y: SIZE / 2 + 22 }, `of ${formatNumber(ring.partitions)}`),
     );
   }
   return drawing;
 }
 
 /**
- * How many partitions each node owns, and for how many it is asked first.
+ * Counts each node's partitions, in total and as first primary.
  * @param {Ring} ring
  */
-export function shares(ring) {
+export function partitionCounts(ring) {
   const counts = ring.nodes.map(({ node }) => ({ node, first: 0, all: 0 }));
   for (const owners of ring.owners) {
     owners.forEach((node, rank) => {
@@ -142,11 +142,11 @@ export function shares(ring) {
       if (rank === 0) count.first += 1;
     });
   }
-  return counts.sort((one, other) => (one.node < other.node ? -1 : 1));
+  return counts.sort((left, right) => (left.node < right.node ? -1 : 1));
 }
 
 /**
- * The colour that a node has on the ring.
+ * Renders a legend swatch in the node's colour.
  * @param {Ring} ring
  * @param {string} name
  */

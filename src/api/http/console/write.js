@@ -1,16 +1,16 @@
 /**
- * Writes, each after a look at what it will do. A write has a name, so that sending it again after
- * an answer got lost does not do it twice.
+ * Dialogs that modify items. Puts, operations and transactions carry an idempotency key, so a retry
+ * after a lost response is not applied twice.
  */
-import { ask, isOutOfReach, pathOf, Problem, send, tell } from './api.js';
+import { fetchJson, hasDotSegment, apiPath, Problem, send, sendJson } from './api.js';
 import { announce, field, h } from './dom.js';
 import { isJson, parse } from './json.js';
-import { counted, key, keyInJson, segment } from './text.js';
-import { confirm, itemAddress, Mistake } from './ui.js';
+import { pluralize, renderKey, keyField, encodeKey } from './text.js';
+import { confirmAction, itemUrl, InputError } from './ui.js';
 
 /** @typedef {import('./types.js').Table} Table */
 
-/** Operations of the built-in data types, as examples. */
+/** An example operation for each built-in data type. */
 const EXAMPLES = /** @type {{ [name: string]: string }} */ ({
   'or-cart': '{"add": "apple", "quantity": 2}',
   'pn-counter': '{"add": 1}',
@@ -20,26 +20,26 @@ const EXAMPLES = /** @type {{ [name: string]: string }} */ ({
   list: '{"insert": "milk"}',
 });
 
-/** A name that no other write has. */
-function newName() {
+/** Generates a random 128-bit idempotency key. */
+function newIdempotencyKey() {
   const bytes = crypto.getRandomValues(new Uint8Array(16));
   return Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join('');
 }
 
-/** Names a write for as long as it stays the same. */
-class Names {
-  #of = '';
-  #name = newName();
+/** Issues idempotency keys, reusing the last key while the request is unchanged. */
+class IdempotencyKeys {
+  #lastRequest = '';
+  #key = newIdempotencyKey();
 
-  /** @param {string} write */
-  for(write) {
-    if (write !== this.#of) this.#name = newName();
-    this.#of = write;
-    return this.#name;
+  /** @param {string} request */
+  for(request) {
+    if (request !== this.#lastRequest) this.#key = newIdempotencyKey();
+    this.#lastRequest = request;
+    return this.#key;
   }
 }
 
-/** Has the view read again what it shows. */
+/** Reloads the current view. */
 function reload() {
   window.dispatchEvent(new Event('hashchange'));
 }
@@ -49,18 +49,18 @@ function checkJson(text) {
   try {
     parse(text);
   } catch (error) {
-    throw new Mistake(`This is no JSON: ${error instanceof Error ? error.message : error}`);
+    throw new InputError(`Invalid JSON: ${error instanceof Error ? error.message : error}`);
   }
 }
 
 /**
- * What must be so for a write to a strict table: the item is still the one with this tag, or with
- * null there is none. Undefined in eventual tables.
- * @typedef {string | null | undefined} Tag
+ * The precondition for a write to a strict table: the item's ETag, or null if the item must not
+ * exist. Undefined for eventual tables.
+ * @typedef {string | null | undefined} ExpectedETag
  */
 
 /**
- * @param {Tag} tag
+ * @param {ExpectedETag} tag
  * @returns {{ headers: { [name: string]: string }, fields: { [name: string]: string } }}
  */
 function condition(tag) {
@@ -73,41 +73,44 @@ function condition(tag) {
 /**
  * @typedef {{
  *   table: string, keys: string[], value: string, type: string, expires: string,
- *   context: string | null, tag?: Tag, name: string,
+ *   context: string | null, tag?: ExpectedETag, idempotencyKey: string,
  * }} Put
  */
 
 /**
- * Stores a value. What a browser cannot say in a path goes into a batch of one.
+ * Writes a value, using a batch request if the key cannot appear in a URL.
  * @param {Put} put
  * @param {AbortSignal} signal
  */
-async function store({ table, keys, value, type, expires, context, tag, name }, signal) {
-  if (isOutOfReach(keys)) {
+async function putItem(
+  { table, keys, value, type, expires, context, tag, idempotencyKey },
+  signal,
+) {
+  if (hasDotSegment(keys)) {
     const json = isJson(type);
     const request = {
       table,
-      ...keyInJson('partition_key', keys[0] ?? ''),
-      ...(keys[1] === undefined ? {} : keyInJson('sort_key', keys[1])),
+      ...keyField('partition_key', keys[0] ?? ''),
+      ...(keys[1] === undefined ? {} : keyField('sort_key', keys[1])),
       ...(context ? { context } : {}),
       ...condition(tag).fields,
       ...(expires ? { expires } : {}),
       content_type: type,
-      idempotency_key: name,
+      idempotency_key: idempotencyKey,
     };
-    // The value goes in as it was typed: to parse it would round its numbers.
+    // Splice in the value as text, because parsing it would round long numbers.
     const text = JSON.stringify(request).slice(0, -1);
     const body = `{"requests":[{"put":${text},"value":${json ? value : JSON.stringify(value)}}}]}`;
     const headers = { 'Content-Type': 'application/json' };
-    await ask('v1/batch', { method: 'POST', headers, body, signal });
+    await fetchJson('v1/batch', { method: 'POST', headers, body, signal });
     return;
   }
   const query = expires ? `?expires=${encodeURIComponent(expires)}` : '';
-  await send(pathOf(table, keys) + query, {
+  await send(apiPath(table, keys) + query, {
     method: 'PUT',
     headers: {
       'Content-Type': type,
-      'Idempotency-Key': name,
+      'Idempotency-Key': idempotencyKey,
       ...(context ? { 'Kinfold-Context': context } : {}),
       ...condition(tag).headers,
     },
@@ -117,58 +120,64 @@ async function store({ table, keys, value, type, expires, context, tag, name }, 
 }
 
 /**
- * What the fields begin with. A value of null is bytes that are no text, and cannot be changed
- * here, only replaced.
- * @typedef {{ value?: string | null, type?: string, expires?: string }} Start
+ * The initial contents of the edit form. A null value means binary data, which can be replaced but
+ * not edited.
+ * @typedef {{ value?: string | null, type?: string, expires?: string }} InitialFields
  */
 
 /**
- * The fields of a value.
- * @param {Start} start
+ * Creates the value, content type and TTL fields, and a function that reads them.
+ * @param {InitialFields} start
  */
 function valueFields({ value = '', type = 'application/json', expires = '' }) {
   const text = h('textarea', { id: 'w-value', rows: '10', spellcheck: 'false' });
   text.value = value ?? '';
-  // Browsers make all line ends the same: what nobody touched is sent as it came.
-  const untouched = text.value;
-  const hasLongEnds = value?.includes('\r\n') ?? false;
-  const written = () => {
-    if (text.value === untouched) return value ?? '';
-    return hasLongEnds ? text.value.replaceAll('\n', '\r\n') : text.value;
+  // Browsers normalize line endings in a textarea, so send the original value if it is unedited.
+  const initialText = text.value;
+  const usesCrlf = value?.includes('\r\n') ?? false;
+  const editedValue = () => {
+    if (text.value === initialText) return value ?? '';
+    return usesCrlf ? text.value.replaceAll('\n', '\r\n') : text.value;
   };
-  const kind = h('input', { id: 'w-type', value: type, autocomplete: 'off', spellcheck: 'false' });
-  const end = h('input', {
+  const typeInput = h('input', {
+    id: 'w-type',
+    value: type,
+    autocomplete: 'off',
+    spellcheck: 'false',
+  });
+  const expiryInput = h('input', {
     id: 'w-expires',
     value: expires,
     autocomplete: 'off',
     placeholder: '30d',
   });
-  const hint = 'Like 30d, 2027-01-31T12:00:00Z or never. Empty: as the table says.';
+  const hint =
+    'For example 30d, 2027-01-31T12:00:00Z or never. Leave empty for the table’s default.';
   const elements = [
-    field(
-      'Value',
-      text,
-      value === null && 'There are bytes now that are no text. What you write replaces them.',
-    ),
-    field('Content type', kind),
-    field('Ends after', end, hint),
+    field('Value', text, value === null && 'The current value is binary. Saving will replace it.'),
+    field('Content type', typeInput),
+    field('TTL or expiry time', expiryInput, hint),
   ];
   const read = () => {
-    if (isJson(kind.value)) checkJson(text.value);
-    return { value: written(), type: kind.value.trim(), expires: end.value.trim() };
+    if (isJson(typeInput.value)) checkJson(text.value);
+    return {
+      value: editedValue(),
+      type: typeInput.value.trim(),
+      expires: expiryInput.value.trim(),
+    };
   };
   return { elements, read };
 }
 
 /**
- * Whether clients of a table send operations and not values.
+ * Returns whether the table's reconciler is a data type, which is updated through operations.
  * @param {Table} definition
  * @param {AbortSignal} signal
  */
-export async function takesOperations({ reconciler }, signal) {
+export async function usesDataType({ reconciler }, signal) {
   if (!reconciler || reconciler === 'none') return false;
   const path = `v1/reconcilers/${encodeURIComponent(reconciler)}`;
-  const module = await ask(path, { signal, fine: [403, 404] });
+  const module = await fetchJson(path, { signal, allowedStatuses: [403, 404] });
   return module.kind === 'data-type';
 }
 
@@ -178,100 +187,105 @@ export async function takesOperations({ reconciler }, signal) {
 function operationField(reconciler) {
   const text = h('textarea', { id: 'w-operation', rows: '4', spellcheck: 'false' });
   text.value = EXAMPLES[reconciler] ?? '';
-  const hint = 'JSON. If the module does not know it, it says what it takes.';
-  return { text, element: field(`Operation of ${reconciler}`, text, hint) };
+  const hint = 'Enter JSON. If the operation is unknown, the error describes the supported ones.';
+  return { text, element: field(`Operation (${reconciler})`, text, hint) };
 }
 
 /**
  * @param {string} table
  * @param {string[]} keys
  * @param {string} operation
- * @param {string} name
+ * @param {string} idempotencyKey
  * @param {AbortSignal} signal
  */
-async function carryOut(table, keys, operation, name, signal) {
+async function applyOperation(table, keys, operation, idempotencyKey, signal) {
   checkJson(operation);
-  if (isOutOfReach(keys)) throw new Mistake('Browsers cannot ask for this key. “kinfold op” can.');
-  const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': name };
-  const path = `${pathOf(table, keys)}/operations`;
+  if (hasDotSegment(keys))
+    throw new InputError('Browsers cannot use this key in a URL. Use “kinfold op” instead.');
+  const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': idempotencyKey };
+  const path = `${apiPath(table, keys)}/operations`;
   await send(path, { method: 'POST', headers, body: operation, signal });
-  announce('The operation is carried out.');
+  announce('Operation applied.');
 }
 
 /**
- * Writes an item that may not be there yet.
+ * Opens the dialog for creating an item.
  * @param {Table} definition
  * @param {boolean} isDataType
  */
-export function writeAnew({ name, sort_keys: isSorted, reconciler, consistency }, isDataType) {
-  const names = new Names();
+export function openCreateDialog(
+  { name, sort_keys: hasSortKeys, reconciler, consistency },
+  isDataType,
+) {
+  const idempotencyKeys = new IdempotencyKeys();
   const partition = h('input', { id: 'w-key', autocomplete: 'off', spellcheck: 'false' });
   const sort = h('input', { id: 'w-sort', autocomplete: 'off', spellcheck: 'false' });
   const { elements, read } = valueFields({});
   const operation = operationField(reconciler ?? '');
   const isStrict = consistency === 'strict';
-  const beside = isStrict
-    ? 'If the item is there already, nothing is written. To replace it, open it and change it there.'
-    : 'If the item is there already, this becomes a concurrent version beside what it has. To replace it, open it and change it there.';
-  confirm({
-    title: `Write an item of ${name}`,
-    words: [
-      field(isSorted ? 'Partition key' : 'Key', partition),
-      isSorted && field('Sort key', sort),
-      ...(isDataType ? [operation.element] : [...elements, h('p', {}, beside)]),
+  const existingItemNote = isStrict
+    ? 'The write fails if the item already exists. To replace an item, open it and choose Edit.'
+    : 'If the item already exists, this value becomes a sibling. To replace an item, open it and choose Edit.';
+  confirmAction({
+    title: `Create item in ${name}`,
+    content: [
+      field(hasSortKeys ? 'Partition key' : 'Key', partition),
+      hasSortKeys && field('Sort key', sort),
+      ...(isDataType ? [operation.element] : [...elements, h('p', {}, existingItemNote)]),
     ],
-    verb: 'Write',
-    what: 'The item was not written',
-    act: async (signal) => {
-      if (!partition.value) throw new Mistake('The item needs a key.');
-      const keys = [segment(partition.value)];
-      if (isSorted) keys.push(segment(sort.value));
+    submitLabel: 'Save',
+    errorTitle: 'Failed to save the item',
+    action: async (signal) => {
+      if (!partition.value) throw new InputError('Enter an item key.');
+      const keys = [encodeKey(partition.value)];
+      if (hasSortKeys) keys.push(encodeKey(sort.value));
       if (isDataType) {
-        const write = names.for(JSON.stringify([keys, operation.text.value]));
-        await carryOut(name, keys, operation.text.value, write, signal);
+        const idempotencyKey = idempotencyKeys.for(JSON.stringify([keys, operation.text.value]));
+        await applyOperation(name, keys, operation.text.value, idempotencyKey, signal);
       } else {
-        const said = read();
-        const write = names.for(JSON.stringify([keys, said]));
+        const fields = read();
+        const idempotencyKey = idempotencyKeys.for(JSON.stringify([keys, fields]));
         const tag = isStrict ? { tag: null } : {};
-        await store({ table: name, keys, ...said, ...tag, context: null, name: write }, signal);
-        announce('The item is written.');
+        await putItem(
+          { table: name, keys, ...fields, ...tag, context: null, idempotencyKey },
+          signal,
+        );
+        announce('Item saved.');
       }
-      location.hash = itemAddress(name, keys);
+      location.hash = itemUrl(name, keys);
     },
   });
 }
 
 /**
- * Replaces all versions that the reader has seen.
+ * Opens the dialog for editing an item. Saving replaces the siblings that the user has seen.
  * @param {string} table
  * @param {string[]} keys
- * @param {Start & { context: string | null, versions: number, tag?: Tag }} seen
+ * @param {InitialFields & { context: string | null, siblingCount: number, tag?: ExpectedETag }} current
  */
-export function writeOver(table, keys, seen) {
-  const names = new Names();
-  const { elements, read } = valueFields(seen);
-  const replaced = seen.versions === 1 ? 'the version' : `the ${counted(seen.versions, 'version')}`;
-  const { tag } = seen;
+export function openEditDialog(table, keys, current) {
+  const idempotencyKeys = new IdempotencyKeys();
+  const { elements, read } = valueFields(current);
+  const replaced =
+    current.siblingCount === 1 ? 'the value' : `the ${pluralize(current.siblingCount, 'sibling')}`;
+  const { tag } = current;
   const concurrent =
-    seen.context && seen.versions > 0
-      ? `Replaces ${replaced} that you see. What somebody else writes meanwhile stays beside it.`
-      : 'There is no version to replace.';
-  const conditional = 'If somebody else writes it before you do, nothing is written.';
-  confirm({
-    title: 'Change this item',
-    words: [
-      ...elements,
-      h('p', {}, tag === undefined ? concurrent : conditional),
-    ],
-    verb: 'Write',
-    what: 'The item was not written',
-    act: async (signal) => {
-      const said = read();
-      const name = names.for(JSON.stringify(said));
+    current.context && current.siblingCount > 0
+      ? `Replaces ${replaced} shown. Concurrent writes are kept as siblings.`
+      : 'There is no existing value to replace.';
+  const conditional = 'The write fails if another client changes the item first.';
+  confirmAction({
+    title: 'Edit item',
+    content: [...elements, h('p', {}, tag === undefined ? concurrent : conditional)],
+    submitLabel: 'Save',
+    errorTitle: 'Failed to save the item',
+    action: async (signal) => {
+      const fields = read();
+      const idempotencyKey = idempotencyKeys.for(JSON.stringify(fields));
       const condition = tag === undefined ? {} : { tag };
-      const context = tag === undefined ? seen.context : null;
-      await store({ table, keys, ...said, ...condition, context, name }, signal);
-      announce('The item is written.');
+      const context = tag === undefined ? current.context : null;
+      await putItem({ table, keys, ...fields, ...condition, context, idempotencyKey }, signal);
+      announce('Item saved.');
       reload();
     },
   });
@@ -281,114 +295,117 @@ export function writeOver(table, keys, seen) {
  * @param {string} table
  * @param {string[]} keys
  * @param {string | null} context
- * @param {Tag} [tag]
+ * @param {ExpectedETag} [tag]
  */
-export function remove(table, keys, context, tag) {
-  confirm({
+export function openDeleteDialog(table, keys, context, tag) {
+  confirmAction({
     title: 'Delete this item?',
-    words: [
+    content: [
       h(
         'p',
         {},
-        key(keys.at(-1) ?? ''),
-        ` of ${table} is deleted for all clients. There is no way back.`,
+        renderKey(keys.at(-1) ?? ''),
+        ` will be deleted from ${table}. This cannot be undone.`,
       ),
       h(
         'p',
         { class: 'muted' },
         tag === undefined
-          ? 'A version that you have not seen stays.'
-          : 'If somebody has changed it since you read it, it stays.',
+          ? 'Concurrent writes are not deleted.'
+          : 'The delete fails if the item has changed since you loaded it.',
       ),
     ],
-    verb: 'Delete',
+    submitLabel: 'Delete',
     isDanger: true,
-    what: 'The item was not deleted',
-    act: async (signal) => {
-      if (isOutOfReach(keys)) {
+    errorTitle: 'Failed to delete the item',
+    action: async (signal) => {
+      if (hasDotSegment(keys)) {
         const request = {
           table,
-          ...keyInJson('partition_key', keys[0] ?? ''),
-          ...(keys[1] === undefined ? {} : keyInJson('sort_key', keys[1])),
+          ...keyField('partition_key', keys[0] ?? ''),
+          ...(keys[1] === undefined ? {} : keyField('sort_key', keys[1])),
           ...(context && tag === undefined ? { context } : {}),
           ...condition(tag).fields,
         };
-        await tell('POST', 'v1/batch', { requests: [{ delete: request }] }, signal);
+        await sendJson('POST', 'v1/batch', { requests: [{ delete: request }] }, signal);
       } else {
         const headers = /** @type {{ [name: string]: string }} */ ({
           ...(context ? { 'Kinfold-Context': context } : {}),
           ...condition(tag).headers,
         });
-        await send(pathOf(table, keys), { method: 'DELETE', headers, signal });
+        await send(apiPath(table, keys), { method: 'DELETE', headers, signal });
       }
-      announce('The item is deleted.');
+      announce('Item deleted.');
       reload();
     },
   });
 }
 
 /**
- * Sends an operation of a data type.
+ * Opens the dialog for applying a data type operation.
  * @param {string} table
  * @param {string[]} keys
  * @param {string} reconciler
  */
-export function operate(table, keys, reconciler) {
-  const names = new Names();
+export function openOperationDialog(table, keys, reconciler) {
+  const idempotencyKeys = new IdempotencyKeys();
   const { text, element } = operationField(reconciler);
-  confirm({
-    title: 'Send an operation',
-    words: [element],
-    verb: 'Send',
-    what: 'The operation was not carried out',
-    act: async (signal) => {
-      await carryOut(table, keys, text.value, names.for(text.value), signal);
+  confirmAction({
+    title: 'Apply operation',
+    content: [element],
+    submitLabel: 'Apply',
+    errorTitle: 'Operation failed',
+    action: async (signal) => {
+      await applyOperation(table, keys, text.value, idempotencyKeys.for(text.value), signal);
       reload();
     },
   });
 }
 
 /**
- * Sends writes to strict tables that happen together, or not at all.
- * @param {Table} definition the table of the example
+ * Opens the dialog for running a transaction on strict tables.
+ * @param {Table} definition the table used in the prefilled example
  */
-export function transact({ name: table, sort_keys: isSorted }) {
-  const names = new Names();
-  const place = (/** @type {string} */ key) => ({
+export function openTransactionDialog({ name: table, sort_keys: hasSortKeys }) {
+  const idempotencyKeys = new IdempotencyKeys();
+  const itemRef = (/** @type {string} */ key) => ({
     table,
     partition_key: key,
-    ...(isSorted ? { sort_key: '1' } : {}),
+    ...(hasSortKeys ? { sort_key: '1' } : {}),
   });
   const example = [
-    { put: { ...place('one'), value: {}, if_none_match: '*' } },
-    { check: { ...place('other'), if_match: '*' } },
+    { put: { ...itemRef('one'), value: {}, if_none_match: '*' } },
+    { check: { ...itemRef('other'), if_match: '*' } },
   ];
   const text = h('textarea', { id: 'w-requests', rows: '10', spellcheck: 'false' });
   text.value = `[\n${example.map((request) => `  ${JSON.stringify(request)}`).join(',\n')}\n]`;
-  const hint = 'Up to 100 of put, delete, operation and check, in any strict tables.';
-  confirm({
-    title: 'Send a transaction',
-    words: [field('Requests', text, hint)],
-    verb: 'Send',
-    what: 'The transaction was not carried out',
-    act: async (signal) => {
+  const hint = 'Up to 100 put, delete, operation or check requests, across any strict tables.';
+  confirmAction({
+    title: 'Run transaction',
+    content: [field('Requests', text, hint)],
+    submitLabel: 'Run',
+    errorTitle: 'Transaction failed',
+    action: async (signal) => {
       checkJson(text.value);
-      const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': names.for(text.value) };
-      // The requests go in as they were typed: to parse them would round their numbers.
+      const headers = {
+        'Content-Type': 'application/json',
+        'Idempotency-Key': idempotencyKeys.for(text.value),
+      };
+      // Splice in the requests as text, because parsing them would round long numbers.
       const body = `{"requests":${text.value}}`;
       try {
-        await ask('v1/transaction', { method: 'POST', headers, body, signal });
+        await fetchJson('v1/transaction', { method: 'POST', headers, body, signal });
       } catch (error) {
         if (!(error instanceof Problem) || error.code !== 'transaction_refused') throw error;
-        // The same may succeed once the items are others, so it is a new one then.
-        names.for('');
-        const answers = /** @type {{ code: string, detail: string }[]} */ (error.document.answers);
-        const reasons = answers.flatMap(({ code, detail }, at) =>
-          code === 'not_done' ? [] : [`Request ${at + 1}: ${detail}.`],
+        // A rejected transaction may succeed after the items change, so retry with a new key.
+        idempotencyKeys.for('');
+        const results = /** @type {{ code: string, detail: string }[]} */ (error.document.answers);
+        const reasons = results.flatMap(({ code, detail }, index) =>
+          code === 'not_done' ? [] : [`Request ${index + 1}: ${detail}.`],
         );
-        throw new Mistake(`Nothing was changed. ${reasons.join(' ')}`);
+        throw new InputError(`Nothing was changed. ${reasons.join(' ')}`);
       }
-      announce('The transaction is done.');
+      announce('Transaction committed.');
       reload();
     },
   });

@@ -1,0 +1,164 @@
+/** Tests the Modules page: dry run, upload and rollback. */
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import { after, before, test } from 'node:test';
+import { join } from 'node:path';
+import { launch, open } from './browser.js';
+import { ROOT, send, waitUntilHealthy, start, until } from './cluster.js';
+
+const modulePath = (name) => join(ROOT, 'reconcilers/prebuilt', `${name}.wasm`);
+let cluster;
+let browser;
+let a;
+
+before(async () => {
+  cluster = await start();
+  browser = await launch();
+  [a] = cluster.nodes;
+  await waitUntilHealthy(cluster);
+  await send(a, 'PUT', 'v1/tables/carts', { reconciler: 'cart-union' });
+  for (const node of cluster.nodes) {
+    await until('all nodes know the table', async () => {
+      const { tables } = await (await send(node, 'GET', 'v1/tables')).json();
+      return tables.length === 1;
+    });
+    const value = { [`<b>${node.name}</b>`]: 1 };
+    await send(node, 'PUT', 'v1/tables/carts/items/bob', value);
+  }
+});
+
+after(async () => {
+  await browser?.close();
+  await cluster?.stop();
+});
+
+/** Simulates dragging and dropping a file. */
+async function dropFile(page, path) {
+  const dropped = await page.evaluateHandle(
+    (bytes) => {
+      const transfer = new DataTransfer();
+      transfer.items.add(new File([new Uint8Array(bytes)], 'dropped.wasm'));
+      return transfer;
+    },
+    Array.from(readFileSync(path)),
+  );
+  await page.getByText('or drop it here').dispatchEvent('drop', { dataTransfer: dropped });
+}
+
+async function selectFile(page, path) {
+  await page.getByLabel('Module file (.wasm)').setInputFiles(path);
+}
+
+test('a missing or invalid module file is rejected before upload', async () => {
+  const { page, check } = await open(browser, a, '#/modules');
+  await page.getByRole('button', { name: 'Start dry run' }).click();
+  await page.getByRole('alert').getByText('Choose a module first').waitFor();
+  await selectFile(page, join(ROOT, 'README.md'));
+  await page.getByRole('alert').getByText('README.md is not a WebAssembly file').waitFor();
+  assert.equal(await page.getByRole('button', { name: 'Upload module…' }).count(), 0);
+  await check();
+});
+
+test('a dry run without any table shows an error', async () => {
+  const { page, check } = await open(browser, a);
+  await page.route('**/v1/tables', (route) => route.fulfill({ json: { tables: [] } }));
+  await page.getByRole('link', { name: 'Modules' }).click();
+  await selectFile(page, modulePath('lww'));
+  await page.getByRole('button', { name: 'Start dry run' }).click();
+  await page.getByRole('alert').getByText('A dry run needs a table').waitFor();
+  await check();
+});
+
+test('a module that violates a law is rejected with a counterexample', async () => {
+  const { page, check } = await open(browser, a, '#/modules');
+  await dropFile(page, modulePath('test/mistakes/sum'));
+  await page.getByRole('button', { name: 'Start dry run' }).click();
+  await page.getByRole('heading', { name: 'Law check' }).waitFor();
+  await page.getByText('failed: not idempotent').waitFor();
+  const trees = page.getByRole('figure');
+  assert.equal(await trees.count(), 2);
+  assert.match(await trees.nth(0).innerText(), /all at once\s+fold/u);
+  assert.match(await trees.nth(1).innerText(), /with a twice\s+fold/u);
+  assert.equal(await trees.nth(1).locator('ul ul li').count(), 2);
+
+  await page.getByRole('button', { name: 'Upload module…' }).click();
+  const dialog = page.getByRole('dialog', { name: 'Upload this module?' });
+  await dialog.getByRole('button', { name: 'Upload' }).click();
+  await dialog.getByText('the module is not lawful').waitFor();
+  await dialog.getByRole('button', { name: 'Cancel' }).click();
+  await page.getByRole('heading', { name: 'Upload rejected: law check failed' }).waitFor();
+  assert.equal(await page.getByRole('figure').count(), 2);
+  const { reconcilers } = await (await send(a, 'GET', 'v1/reconcilers')).json();
+  assert.equal(
+    reconcilers.some(({ name }) => name === 'dropped'),
+    false,
+  );
+  await check();
+});
+
+test('a module can be dry-run, uploaded, monitored and rolled back', async () => {
+  const { page, check } = await open(browser, a, '#/modules');
+  await selectFile(page, modulePath('lww'));
+  await page.getByRole('button', { name: 'Start dry run' }).click();
+  await page.getByText('1 item tested: 1 would change.').waitFor();
+  const example = page.getByRole('listitem').filter({ hasText: 'Current result' });
+  const text = await example.innerText();
+  assert.match(text, /Current result[\s\S]*<b>a<\/b>[\s\S]*New result[\s\S]*<b>c<\/b>/u);
+  assert.equal(await page.locator('main b').count(), 0);
+
+  await page.getByRole('button', { name: 'Upload module…' }).click();
+  const dialog = page.getByRole('dialog', { name: 'Upload this module?' });
+  await dialog.getByLabel('Name').fill('cart-merge');
+  await dialog.getByText('No table uses this name yet').waitFor();
+  await dialog.getByLabel('Use as the reconciler for carts').check();
+  await dialog.getByText('will take effect on all nodes for: carts.').waitFor();
+  await dialog.getByRole('button', { name: 'Upload', exact: true }).click();
+  // The new module changes read results, so assigning it needs confirmation.
+  await dialog.getByText('Current result').waitFor();
+  await dialog.getByText('Uploaded the module, but did not assign it to carts').waitFor();
+  assert.doesNotMatch(
+    await dialog.innerText(),
+    /confirm=/u,
+    'a button replaces the ?confirm= instructions',
+  );
+  await dialog.getByRole('button', { name: 'Upload anyway' }).click();
+  await page.getByRole('heading', { level: 1, name: 'cart-merge' }).waitFor();
+  await page.getByText('No failures').waitFor();
+  await page.getByRole('link', { name: 'carts' }).waitFor();
+
+  // Upload a second version, then roll back to the first.
+  await page.getByRole('link', { name: 'Modules' }).first().click();
+  await selectFile(page, modulePath('cart-union'));
+  await page.getByRole('button', { name: 'Upload module…' }).click();
+  await dialog.getByLabel('Name').fill('cart-merge');
+  await dialog.getByText('will take effect on all nodes for: carts.').waitFor();
+  await dialog.getByRole('button', { name: 'Upload', exact: true }).click();
+  await dialog.getByRole('button', { name: 'Upload anyway' }).click();
+  const rollbackButton = page.getByRole('button', { name: /^Roll back…/u });
+  await rollbackButton.waitFor();
+  const [, previousDigest] = /\((\w+)\)/u.exec(await rollbackButton.getAttribute('aria-label'));
+  await rollbackButton.click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Roll back' }).click();
+  await page.getByRole('button', { name: 'Roll back anyway' }).click();
+  const current = page.getByRole('row').filter({ hasText: previousDigest });
+  await current.getByText('current').waitFor();
+  await check();
+});
+
+test('a dry run can be stopped', async () => {
+  const { page, check } = await open(browser, a, '#/modules?table=carts');
+  // Stall the request so that the dry run cannot finish.
+  await page.route('**/dry-run*', () => {});
+  await selectFile(page, modulePath('lww'));
+  await page.getByRole('button', { name: 'Start dry run' }).click();
+  await page.getByRole('button', { name: 'Stop' }).click();
+  await page.getByText('Stopped. Nothing was changed.').waitFor();
+  await check();
+});
+
+test('#/playground links open the Modules tab', async () => {
+  const { page, check } = await open(browser, a, '#/playground/lww');
+  await page.getByRole('heading', { level: 1, name: 'lww' }).waitFor();
+  assert.equal(await page.locator('header [aria-current]').textContent(), 'Modules');
+  await check();
+});
