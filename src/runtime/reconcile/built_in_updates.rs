@@ -44,6 +44,9 @@ mod tests {
     /// of its update.
     const EMPTY_CUSTOM_SECTION: &[u8] = &[0, 2, 1, b'x'];
 
+    /// The built-ins that export the `editing` interface instead of `once`.
+    const SEQUENCE_TYPES: [&str; 2] = ["text", "list"];
+
     struct ModuleBuilds {
         sandbox: Sandbox,
         newest: Digest,
@@ -59,7 +62,8 @@ mod tests {
             let released = sandbox.load(&[bytes, EMPTY_CUSTOM_SECTION].concat());
             let released = released.expect("it runs");
             assert_eq!(newest.digest(), Digest::of(bytes), "the update keeps the released digest");
-            assert!(newest.supports_idempotency() && !released.supports_idempotency());
+            assert!(!released.supports_idempotency());
+            assert_eq!(newest.supports_idempotency(), !SEQUENCE_TYPES.contains(&name));
             ModuleBuilds { newest: newest.digest(), released: released.digest(), sandbox }
         }
 
@@ -104,6 +108,23 @@ mod tests {
                 }
                 other => panic!("{other:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn latest_and_released_sequence_types_produce_identical_states() {
+        for name in SEQUENCE_TYPES {
+            let builds = ModuleBuilds::load(name);
+            let edit = |module| {
+                let apply = |states: &[&Bytes], operation, id| {
+                    builds.apply(module, states, (operation, Some(id)), (id, 1))
+                };
+                let (base, _) = apply(&[], r#"{"insert":"a"}"#, 1);
+                let (left, _) = apply(&[&base], r#"{"at":0,"insert":"b"}"#, 2);
+                let (right, _) = apply(&[&base], r#"{"at":0,"delete":1}"#, 3);
+                apply(&[&left, &right], r#"{"insert":"c"}"#, 4)
+            };
+            assert_eq!(edit(builds.newest), edit(builds.released), "{name}");
         }
     }
 
