@@ -268,7 +268,7 @@ fn streaming_feed_emits_cursor_checkpoints() {
     assert_eq!(rest, [] as [Value; 0]);
 }
 
-/// Runs the Python example from docs/changes.md verbatim while a node is killed.
+/// Runs the Python example from docs/change-feed.md verbatim while a node is killed.
 #[test]
 fn documented_index_example_survives_node_failure() {
     const INDEX_SCRIPT: &str = "
@@ -280,7 +280,7 @@ class Index:
     def save(self, cursor): print(json.dumps(self.items, sort_keys=True), flush=True)
 follow('sessions', None, Index())
 ";
-    let page = include_str!("../docs/changes.md");
+    let page = include_str!("../docs/change-feed.md");
     let (_, script) = page.split_once("```python\n").expect("a program");
     let (script, _) = script.split_once("```").expect("closing code fence");
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));

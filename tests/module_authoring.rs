@@ -1,4 +1,4 @@
-//! End-to-end tests of the module author's workflow in docs/reconcilers.md: create, test, build,
+//! End-to-end tests of the module author's workflow in docs/writing-modules.md: create, test, build,
 //! check and push a crate, then use it in a table. Also checks the error message at each step.
 //!
 //! Requires cargo with a registry or mirror, and a WebAssembly target; otherwise the tests print

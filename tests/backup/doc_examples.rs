@@ -1,4 +1,4 @@
-//! Runs the commands in `docs/disaster.md` and `docs/backups.md` verbatim.
+//! Runs the commands in `docs/backups.md` verbatim.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -13,10 +13,11 @@ use crate::common::{
     report_skipped, wait_for_child,
 };
 
-/// Returns the `sh` code blocks of a documentation page, in order.
-fn shell_blocks(page: &str) -> Vec<String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
+/// Returns the `sh` code blocks that follow the first occurrence of `heading`, in order.
+fn shell_blocks(heading: &str) -> Vec<String> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/backups.md");
     let text = fs::read_to_string(path).expect("a page");
+    let (_, text) = text.split_once(heading).expect("the page has the heading");
     let mut blocks = Vec::new();
     let mut block: Option<String> = None;
     for line in text.lines().map(str::trim_start) {
@@ -81,7 +82,7 @@ fn documented_disaster_recovery_restores_cluster() {
     assert!(secret.status.success(), "{secret:?}");
     assert!(dir.join("kinfold.secret").exists(), "{secret:?}");
 
-    let steps = shell_blocks("disaster.md");
+    let steps = shell_blocks("## Disaster recovery");
     let [
         verify_step,
         start_step,
@@ -160,7 +161,7 @@ fn documented_sql_queries_work_on_backup_file() {
     cluster.client(0).put(&path, r#"{"name":"Alice"}"#).assert_status(204);
     let fixture = BackupFixture::new(&cluster);
     fixture.run(&["backup", "all.backup"], 0);
-    let queries = shell_blocks("backups.md");
+    let queries = shell_blocks("# Backups");
     let queries = queries.iter().find(|block| block.contains("sqlite3")).expect("queries");
     for query in queries.lines() {
         let sql = query.split('"').nth(1).expect("a query");

@@ -9,8 +9,8 @@ import { createServer, request } from 'node:http';
 import { extname } from 'node:path';
 import { fileURLToPath } from 'node:url';
 
-const CONSOLE_DIR = new URL('../../src/api/console/', import.meta.url);
-const RUST_SOURCE = new URL('../../src/api/console.rs', import.meta.url);
+const CONSOLE_DIR = new URL('../../src/api/http/console/', import.meta.url);
+const RUST_SOURCE = new URL('../../src/api/http/console.rs', import.meta.url);
 const CONTENT_TYPES = { '.html': 'text/html', '.js': 'text/javascript', '.css': 'text/css' };
 
 /** Reads the Content Security Policy from the Rust source, so that it also applies here. */

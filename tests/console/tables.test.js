@@ -240,7 +240,7 @@ test('a value rejected by the module shows the reason and can be corrected', asy
   await dialog.getByLabel('Key', { exact: true }).fill('bob');
   await dialog.getByLabel('Value').fill('"no basket"');
   await dialog.getByRole('button', { name: 'Save' }).click();
-  await dialog.getByText("the table's reconciler refuses the value").waitFor();
+  await dialog.getByText("the table's reconciler rejected the value").waitFor();
   await dialog.getByLabel('Value').fill('{"fig": 2}');
   await dialog.getByLabel('TTL or expiry time').fill('2h');
   await dialog.getByRole('button', { name: 'Save' }).click();
@@ -260,7 +260,7 @@ test('operations can be applied to a data type', async () => {
   const dialog = page.getByRole('dialog');
   await dialog.getByRole('textbox').fill('{"steal": 1}');
   await dialog.getByRole('button', { name: 'Apply' }).click();
-  await dialog.getByText('the reconciler refuses the operation').waitFor();
+  await dialog.getByText('the reconciler rejected the operation').waitFor();
   await dialog.getByRole('textbox').fill('{"add": 42}');
   await dialog.getByRole('button', { name: 'Apply' }).click();
   await page.getByText('Single state, no conflict').first().waitFor();

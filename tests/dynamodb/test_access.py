@@ -119,7 +119,7 @@ def test_permissions_are_enforced(server):
         lambda: reader.get_item(TableName=other, Key=allowed["Key"]),
         lambda: reader.get_item(TableName="missing", Key=allowed["Key"]),
     ]:
-        with expect_error("AccessDeniedException", "it lacks"):
+        with expect_error("AccessDeniedException", "the access key lacks"):
             call()
 
 

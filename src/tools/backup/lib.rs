@@ -115,12 +115,13 @@ pub enum BackupError {
     /// The table was copied, but the switchover to the new table failed.
     #[error(
         "{source}; {}",
-        match accepts_writes {
-            true => format!("{table} still accepts writes; rerun the command to resume"),
-            false => format!(
+        if accepts_writes {
+            format!("{table} still accepts writes; rerun the command to resume")
+        } else {
+            format!(
                 "{table} still rejects writes: rerun the command to resume, or make it writable \
                  with `kinfold table set {table} --moved-to ''`"
-            ),
+            )
         }
     )]
     SwitchoverFailed { table: String, accepts_writes: bool, source: Box<BackupError> },

@@ -97,9 +97,10 @@ fn invalid_header(name: &HeaderName, text: &str) -> Problem {
     Problem::bad_request(format_args!(
         "{name} is {:?}; {}",
         path::truncate(text),
-        match *name == headers::ATTEMPT {
-            true => "expected the attempt number, starting from 1",
-            false => "expected a time like 2027-01-31T12:00:00Z, or like the Date of a response",
+        if *name == headers::ATTEMPT {
+            "expected the attempt number, starting from 1"
+        } else {
+            "expected a time like 2027-01-31T12:00:00Z, or like the Date of a response"
         }
     ))
 }

@@ -74,7 +74,7 @@ fn concatenating_merge_fails_law_check_with_hint() {
     };
     let json = counterexample.to_json();
     assert_eq!(json["seed"], 42);
-    assert!(json["hint"].as_str().expect("a hint").contains("one after the other"));
+    assert!(json["hint"].as_str().expect("a hint").contains("concatenation"));
     // The same seed reproduces the counterexample.
     let replayed = run_check(MISBEHAVING_MODULE, 42, counterexample.case + 1).verdict;
     assert_eq!(replayed, Verdict::Violated(counterexample));
@@ -96,7 +96,7 @@ fn cancelled_law_check_reports_no_false_violation() {
             Verdict::Violated(counterexample) => {
                 panic!("after {cancel_after} calls: {counterexample}")
             }
-            Verdict::Unchecked { reason } => assert!(!reason.contains("calls all"), "{reason}"),
+            Verdict::Unchecked { reason } => assert!(!reason.contains("treats all"), "{reason}"),
             Verdict::NoCounterexample { .. } => {}
         }
     }

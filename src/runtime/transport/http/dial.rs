@@ -301,9 +301,10 @@ async fn write_loop(
                 if acked_bytes < written_bytes && connection.acked_bytes == acked_bytes {
                     return Err(std::io::ErrorKind::TimedOut.into());
                 }
-                checks_without_timestamp = match std::mem::take(&mut connection.has_sent_timestamp) {
-                    true => 0,
-                    false => checks_without_timestamp + 1,
+                checks_without_timestamp = if std::mem::take(&mut connection.has_sent_timestamp) {
+                    0
+                } else {
+                    checks_without_timestamp + 1
                 };
                 if checks_without_timestamp >= TIMESTAMP_INTERVAL_MS / STALL_TIMEOUT_MS {
                     connection.append_timestamp(&mut batch.frames);

@@ -132,9 +132,10 @@ fn reuse_existing_table(
     {
         return unsupported(format!(
             "table {name} already exists and is {}; choose another name",
-            match existing.definition.is_strict() {
-                true => "incompatible: only one of the two tables has sort keys",
-                false => "not a strict table",
+            if existing.definition.is_strict() {
+                "incompatible: only one of the two tables has sort keys"
+            } else {
+                "not a strict table"
             }
         ));
     }

@@ -40,17 +40,17 @@ const fn buggy_module(
 const BUGGY_MODULES: [BuggyModule; 16] = {
     use Law::{Closed, Idempotent, OrderFree, Regroupable};
     [
-        buggy_module("concatenation", &[Idempotent, OrderFree], "one after the other"),
+        buggy_module("concatenation", &[Idempotent, OrderFree], "concatenation"),
         buggy_module("sum", &[Idempotent, Regroupable], "counted twice"),
         buggy_module("mean", &[Idempotent, Regroupable], "a mean"),
         buggy_module("first_wins", &[OrderFree], "comes first"),
         buggy_module("no_tie_break", &[OrderFree], "tie-break"),
         buggy_module("keeps_duplicates", &[Idempotent], "duplicates"),
         buggy_module("float_total", &[OrderFree, Regroupable, Idempotent], "floats"),
-        buggy_module("hash_order", &[OrderFree, Idempotent, Regroupable], "names in the order"),
+        buggy_module("hash_order", &[OrderFree, Idempotent, Regroupable], "different key order"),
         buggy_module("truncation", &[Idempotent, Regroupable], ""),
         buggy_module("ignores_deletes", &[Regroupable, Idempotent], "deletions"),
-        buggy_module("unreadable_output", &[Closed], "write what you read"),
+        buggy_module("unreadable_output", &[Closed], "use the same format"),
         buggy_module("endless_loop", &[Closed], "ran out of fuel"),
         BuggyModule {
             fuel: MEMORY_HOG_FUEL_LIMIT,
