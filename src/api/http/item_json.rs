@@ -366,33 +366,53 @@ pub fn to_json_line(document: &impl Serialize, item_count: usize) -> Vec<u8> {
     text
 }
 
+/// An error from decoding the key or value fields of an item.
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub enum FieldError {
+    #[error("{name} and {name}_base64 are both given; send one of them")]
+    BothEncodings { name: String },
+    #[error("{name} is not base64 in the standard alphabet: {error}")]
+    InvalidBase64 { name: String, error: base64::DecodeError },
+    #[error("content_type is longer than {MAX_CONTENT_TYPE_BYTES} bytes")]
+    ContentTypeTooLong,
+    #[error("content_type is not visible ASCII")]
+    ContentTypeNotAscii,
+    #[error("value and value_base64 are both given; send one of them")]
+    BothValueEncodings,
+    #[error("a put requires a value: any JSON as value, or bytes as value_base64")]
+    MissingValue,
+    #[error(
+        "the value's content_type is {declared}, which is not JSON: its value is a \
+         string, or bytes as value_base64"
+    )]
+    ValueNotString { declared: String },
+}
+
 /// Decodes a field supplied either as text or as base64. Returns `None` if both are absent.
 pub fn parse_bytes_field<'a>(
     name: &str,
     text: Option<&'a str>,
     base64: Option<&str>,
-) -> Result<Option<Cow<'a, [u8]>>, String> {
+) -> Result<Option<Cow<'a, [u8]>>, FieldError> {
     match (text, base64) {
         (None, None) => Ok(None),
         (Some(text), None) => Ok(Some(Cow::Borrowed(text.as_bytes()))),
         (None, Some(base64)) => {
             Ok(Some(Cow::Owned(decode_base64(&format!("{name}_base64"), base64)?)))
         }
-        (Some(_), Some(_)) => {
-            Err(format!("{name} and {name}_base64 are both given; send one of them"))
-        }
+        (Some(_), Some(_)) => Err(FieldError::BothEncodings { name: name.to_owned() }),
     }
 }
 
 /// Decodes base64, ignoring whitespace and missing padding.
-fn decode_base64(name: &str, base64: &str) -> Result<Vec<u8>, String> {
+fn decode_base64(name: &str, base64: &str) -> Result<Vec<u8>, FieldError> {
     let decoded = if base64.bytes().any(|byte| byte.is_ascii_whitespace()) {
         let stripped = base64.split_ascii_whitespace().collect::<String>();
         LENIENT_BASE64.decode(stripped)
     } else {
         LENIENT_BASE64.decode(base64)
     };
-    decoded.map_err(|error| format!("{name} is not base64 in the standard alphabet: {error}"))
+    decoded.map_err(|error| FieldError::InvalidBase64 { name: name.to_owned(), error })
 }
 
 /// Decodes a put's `value` or `value_base64` field into the bytes and content type to store.
@@ -400,24 +420,22 @@ pub fn parse_value(
     value: Option<&RawValue>,
     base64: Option<&str>,
     content_type: Option<&str>,
-) -> Result<(Bytes, String), String> {
+) -> Result<(Bytes, String), FieldError> {
     let content_type = content_type.map(str::trim).filter(|declared| !declared.is_empty());
     if let Some(declared) = content_type {
         if declared.len() > MAX_CONTENT_TYPE_BYTES {
-            return Err(format!("content_type is longer than {MAX_CONTENT_TYPE_BYTES} bytes"));
+            return Err(FieldError::ContentTypeTooLong);
         }
         if !declared.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
-            return Err("content_type is not visible ASCII".to_owned());
+            return Err(FieldError::ContentTypeNotAscii);
         }
     }
     let bytes = match (value, base64) {
         (Some(_), Some(_)) => {
-            return Err("value and value_base64 are both given; send one of them".to_owned());
+            return Err(FieldError::BothValueEncodings);
         }
         (None, None) => {
-            return Err(
-                "a put requires a value: any JSON as value, or bytes as value_base64".to_owned()
-            );
+            return Err(FieldError::MissingValue);
         }
         (None, Some(base64)) => {
             let bytes = decode_base64("value_base64", base64)?;
@@ -429,13 +447,7 @@ pub fn parse_value(
         (Some(json), None) => {
             let text: Result<String, _> = serde_json::from_str(json.get());
             let declared = content_type.unwrap_or_default();
-            text.map_err(|_| {
-                format!(
-                    "the value's content_type is {declared}, which is not JSON: its value is a \
-                     string, or bytes as value_base64"
-                )
-            })?
-            .into()
+            text.map_err(|_| FieldError::ValueNotString { declared: declared.to_owned() })?.into()
         }
     };
     Ok((bytes, content_type.unwrap_or(JSON).to_owned()))

@@ -14,7 +14,7 @@ use crate::problem::{ErrorCode, Problem};
 pub(super) fn no_such_table(node: &Node) -> Problem {
     match node.check_catalog_complete() {
         Ok(()) => Problem::no_such_table(),
-        Err(reason) => Rejection::NotReady(reason).into(),
+        Err(reason) => Rejection::NotReady(reason.to_string()).into(),
     }
 }
 
@@ -23,7 +23,7 @@ pub(super) fn no_such_table(node: &Node) -> Problem {
 pub(super) fn or_not_ready(node: &Node, problem: Problem) -> Problem {
     match node.readiness() {
         Ok(()) => problem,
-        Err(reason) => Rejection::NotReady(reason).into(),
+        Err(reason) => Rejection::NotReady(reason.to_string()).into(),
     }
 }
 

@@ -57,7 +57,9 @@ pub use digest::{Digest, DigestError};
 pub use entry::{CatalogEntry, Setting, Settings};
 pub use entry_digests::EntryDigest;
 pub use history::{DeployAction, HistoryEntry, MAX_HISTORY_ENTRIES, ReconcilerHistory};
-pub use indexes::{CreationVersions, IndexDefinition, Indexes, MAX_INDEXES};
+pub use indexes::{
+    CreationVersions, IndexDefinition, IndexError, Indexes, IndexesError, MAX_INDEXES,
+};
 pub(crate) use keys::AccessKeys;
 pub use keys::{MAX_KEYS, MAX_REVOKED_KEYS};
 pub use modules::{

@@ -97,6 +97,7 @@ pub mod hint;
 mod io;
 mod item;
 pub mod strict_tables;
+pub use cluster::ReadinessError;
 pub use item::rendering::render_with_module;
 pub mod machine;
 pub mod message;

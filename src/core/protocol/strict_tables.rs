@@ -255,7 +255,7 @@ impl StrictTables {
     pub fn on_client(&mut self, io: &mut Io<'_>, request: RequestId, item: StrictItemRequest) {
         let ready = io.cluster.readiness(io.now.monotonic_ms);
         let rejection = match ready {
-            Err(reason) => Some(reason),
+            Err(reason) => Some(reason.to_string()),
             Ok(()) if self.is_outdated => Some(
                 "the node's data directory is an older copy, and it is about to get strict \
                  tables from the others; use another node"

@@ -230,7 +230,8 @@ impl Node {
     /// Fails unless the node is ready. Before it has joined a cluster, catalog changes would be
     /// meaningless.
     pub(super) fn ensure_ready(&self) -> Result<(), AdminError> {
-        self.readiness().map_err(|reason| AdminError::Rejected(Rejection::NotReady(reason)))
+        self.readiness()
+            .map_err(|reason| AdminError::Rejected(Rejection::NotReady(reason.to_string())))
     }
 
     /// Validates a module and adds it to the reconciler `name`, by default as the current version.

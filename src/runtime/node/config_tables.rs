@@ -23,7 +23,7 @@ use kinfold_protocol::effect::{StoreError, StoreRequest};
 use kinfold_protocol::format::record;
 
 use crate::table_names::ReservationOutcome;
-use crate::{AdminError, Node, cluster_events, lock};
+use crate::{AdminError, Node, NotReadyError, cluster_events, lock};
 
 /// Name of the metadata record that holds the table definitions last applied from the config file.
 const CONFIG_RECORD: &str = "config-tables";
@@ -82,6 +82,22 @@ impl ConfigTables {
             }
         }
     }
+}
+
+/// The reason why an edit from the config file cannot be applied.
+#[derive(Debug, thiserror::Error)]
+enum TableEditError {
+    #[error("sort_keys is fixed when a table is created")]
+    SortKeysChanged,
+    #[error(
+        "the items of the table could not be read any more; `kinfold table set {name} \
+         --reconciler … --confirm {name}` forces the change"
+    )]
+    ItemsUnreadable { name: String },
+    #[error("{summary}; `kinfold table set {name} … --confirm {name}` forces the change")]
+    BreakingChange { name: String, summary: String },
+    #[error(transparent)]
+    InvalidSettings(#[from] table_spec::TableSpecError),
 }
 
 /// Applies the config file's edits once the node is ready, and retries deferred ones. `applied`
@@ -155,12 +171,14 @@ impl Node {
 
     /// Succeeds if an unknown table can safely be reported as nonexistent. Otherwise returns the
     /// reason that the catalog may be incomplete.
-    pub fn check_catalog_complete(&self) -> Result<(), String> {
+    pub fn check_catalog_complete(&self) -> Result<(), NotReadyError> {
         self.readiness()?;
         let catalog = self.catalog();
         let is_missing = |name| catalog.table(name).is_none() && !catalog.is_deleted(name);
         match &*lock(&self.pending_config_table) {
-            Some((name, cause)) if is_missing(name) => Err(cause.clone()),
+            Some((name, cause)) if is_missing(name) => {
+                Err(NotReadyError::TableDeferred(cause.clone()))
+            }
             _ => Ok(()),
         }
     }
@@ -337,7 +355,7 @@ impl Node {
                     tracing::error!(
                         file = config.file,
                         table = name,
-                        reason,
+                        reason = reason.to_string(),
                         "an edit of the config file was not applied; undo it, or make the change \
                          with `kinfold table set`"
                     );
@@ -395,7 +413,7 @@ impl Node {
         name: &str,
         applied: Option<&TableDefinition>,
         is_first_read: bool,
-    ) -> Result<TableEdit, String> {
+    ) -> Result<TableEdit, TableEditError> {
         let mut edits = config.edited_settings(name, applied);
         let catalog = self.catalog();
         if is_first_read {
@@ -414,21 +432,18 @@ impl Node {
         let Some(current) = catalog.table(name) else {
             return Ok(TableEdit::Set(Box::new(config.tables[name].clone())));
         };
-        let definition = table_changes::apply(current, edits).map_err(|error| error.to_string())?;
+        let definition = table_changes::apply(current, edits)?;
         if definition == *current {
             return Ok(TableEdit::Unchanged);
         }
         if definition.sort_keys != current.sort_keys {
-            return Err("sort_keys is fixed when a table is created".to_owned());
+            return Err(TableEditError::SortKeysChanged);
         }
         let table = self.tables().get(name).map(|table| table.id);
         if cluster_events::makes_unreadable(&catalog, current, &definition)
             && self.table_may_have_items(table).await
         {
-            return Err(format!(
-                "the items of the table could not be read any more; `kinfold table set {name} \
-                 --reconciler … --confirm {name}` forces the change"
-            ));
+            return Err(TableEditError::ItemsUnreadable { name: name.to_owned() });
         }
         let change = CatalogChange::SetTable {
             name: name.into(),
@@ -437,9 +452,7 @@ impl Node {
         };
         match self.preflight_catalog_change(&change, name).await {
             Err(AdminError::BreakingChange { summary, .. }) => {
-                return Err(format!(
-                    "{summary}; `kinfold table set {name} … --confirm {name}` forces the change"
-                ));
+                return Err(TableEditError::BreakingChange { name: name.to_owned(), summary });
             }
             // Apply a config file edit even if its dry run could not be completed.
             Err(error) => {

@@ -157,7 +157,8 @@ impl Node {
     /// Starts a dry run. Fails immediately if the module is invalid or another dry run is in
     /// progress.
     pub async fn dry_run(&self, plan: DryRunPlan) -> Result<DryRunHandle, AdminError> {
-        self.readiness().map_err(|reason| AdminError::Rejected(Rejection::NotReady(reason)))?;
+        self.readiness()
+            .map_err(|reason| AdminError::Rejected(Rejection::NotReady(reason.to_string())))?;
         let permit = self.dry_run_permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| busy_error())?;
         let modules = self.services.modules.clone();

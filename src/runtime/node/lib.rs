@@ -52,6 +52,7 @@ use tokio::sync::oneshot;
 pub use admin::{AdminError, UploadOptions, UploadResult};
 pub use config_tables::ConfigTables;
 pub use history::HistoryEvent;
+pub use lifecycle::NotReadyError;
 use machine_lock::MachineLock;
 pub use no_modules::NoModules;
 pub use recovery::RecoveryResult;
@@ -295,7 +296,7 @@ impl Node {
     /// Logs the node's readiness whenever it changes, so that operators can see why a node is not
     /// ready.
     fn log_readiness_change(&self, last_reason: &mut Option<String>) {
-        let reason = self.serving_health().err();
+        let reason = self.serving_health().err().map(|reason| reason.to_string());
         if reason != *last_reason {
             match &reason {
                 Some(cause) => tracing::info!(node = %self.name, "not ready: {cause}"),

@@ -7,40 +7,51 @@ use std::sync::atomic::Ordering;
 
 use crate::Node;
 
+/// The reason why a node is not ready for clients.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum NotReadyError {
+    #[error("the node is shutting down")]
+    ShuttingDown,
+    #[error("creating the tables of the config file")]
+    CreatingTables,
+    #[error("the node was drained: `kinfold cluster drain --end` marks it ready again")]
+    Drained,
+    /// The creation of a table from the config file is deferred, for this reason.
+    #[error("{0}")]
+    TableDeferred(String),
+    #[error(transparent)]
+    Cluster(#[from] kinfold_protocol::ReadinessError),
+}
+
 impl Node {
     /// Succeeds if the node can serve requests. Otherwise returns the reason.
-    pub fn readiness(&self) -> Result<(), String> {
+    pub fn readiness(&self) -> Result<(), NotReadyError> {
         if self.draining.load(Ordering::Relaxed) {
-            return Err("the node is shutting down".to_owned());
+            return Err(NotReadyError::ShuttingDown);
         }
         self.machine.lock().readiness()?;
-        if self.is_creating_tables() {
-            Err("creating the tables of the config file".to_owned())
-        } else {
-            Ok(())
-        }
+        if self.is_creating_tables() { Err(NotReadyError::CreatingTables) } else { Ok(()) }
     }
 
     /// Succeeds if load balancers should send clients to this node. Otherwise returns the reason.
-    pub fn load_balancer_readiness(&self) -> Result<(), String> {
+    pub fn load_balancer_readiness(&self) -> Result<(), NotReadyError> {
         if self.shutdown_announced.load(Ordering::Relaxed) {
-            return Err("the node is shutting down".to_owned());
+            return Err(NotReadyError::ShuttingDown);
         }
         // Check health before the drain flag, so that a drained node that has left the cluster
         // reports that it can be stopped.
         self.serving_health()?;
         if self.is_drained.load(Ordering::Relaxed) {
-            let reason = "the node was drained: `kinfold cluster drain --end` marks it ready again";
-            return Err(reason.to_owned());
+            return Err(NotReadyError::Drained);
         }
         Ok(())
     }
 
     /// Succeeds if the node is fit to receive clients, ignoring an operator's drain or an announced
     /// shutdown.
-    pub(super) fn serving_health(&self) -> Result<(), String> {
+    pub(super) fn serving_health(&self) -> Result<(), NotReadyError> {
         self.readiness()?;
-        self.machine.lock().traffic_readiness()
+        Ok(self.machine.lock().traffic_readiness()?)
     }
 
     /// Permanently fails the load balancer check ahead of shutdown. Requests are still served.

@@ -541,8 +541,8 @@ fn check_size(table: &Table, value: &Bytes) -> Result<(), Problem> {
     }
 }
 
-impl From<String> for Problem {
-    fn from(reason: String) -> Self {
+impl From<item_json::FieldError> for Problem {
+    fn from(reason: item_json::FieldError) -> Self {
         Problem::bad_request(reason)
     }
 }

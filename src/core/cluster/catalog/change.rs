@@ -217,9 +217,7 @@ impl Catalog {
                         "there are {MAX_TABLES} tables already; delete one first"
                     )));
                 }
-                self.check_table_reconciler(definition)
-                    .map(|digest| digest.into_iter().collect())
-                    .map_err(CatalogChangeError::InvalidTable)
+                self.check_table_reconciler(definition).map(|digest| digest.into_iter().collect())
             }
             CatalogChange::DeleteTable { name } => match self.table(name) {
                 Some(_) => Ok(Vec::new()),
@@ -272,11 +270,11 @@ impl Catalog {
     }
 
     /// Returns the digest of the module that a table would merge with (`None` without a
-    /// reconciler), or an error message if the reconciler is unusable.
+    /// reconciler), or an error if the reconciler is unusable.
     fn check_table_reconciler(
         &self,
         definition: &TableDefinition,
-    ) -> Result<Option<Digest>, String> {
+    ) -> Result<Option<Digest>, CatalogChangeError> {
         let Some(reconciler) = &definition.reconciler else {
             return Ok(None);
         };
@@ -287,21 +285,23 @@ impl Catalog {
                 1..=MAX_RECONCILERS_IN_ERROR => format!("there are {}", names.join(", ")),
                 count => format!("there are {count}, which GET /v1/reconcilers lists"),
             };
-            return Err(format!(
+            return Err(CatalogChangeError::InvalidTable(format!(
                 "no reconciler is named {reconciler:?}; {existing}; PUT /v1/reconcilers/{reconciler} \
                  uploads one"
-            ));
+            )));
         };
         let digest = definition.reconciler_digest.unwrap_or(existing.current);
         match existing.module(digest) {
             Some(module) => match module.incompatibility_with_advice(reconciler, definition) {
                 None => Ok(Some(digest)),
-                Some((reason, advice)) => Err(format!("reconciler: {reason}; {advice}")),
+                Some((reason, advice)) => {
+                    Err(CatalogChangeError::InvalidTable(format!("reconciler: {reason}; {advice}")))
+                }
             },
-            None => Err(format!(
+            None => Err(CatalogChangeError::InvalidTable(format!(
                 "the reconciler {reconciler:?} does not have the digest {digest}; GET \
                  /v1/reconcilers/{reconciler} lists those it has"
-            )),
+            ))),
         }
     }
 

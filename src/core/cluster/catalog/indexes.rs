@@ -57,7 +57,23 @@ fn is_typed(field: &str) -> bool {
     matches!(field.split_once(':'), Some(("S" | "N" | "B", _)))
 }
 
-fn parse_pointer(value: &Value) -> Result<Arc<str>, String> {
+/// An error from parsing the definition of one index.
+#[derive(Debug, thiserror::Error)]
+pub enum IndexError {
+    #[error(
+        "{value} is not a JSON pointer; write one like \"/email\" or \"/address/city\", of \
+         {MAX_POINTER_BYTES} bytes at most"
+    )]
+    InvalidPointer { value: Value },
+    #[error("{key:?} is unknown; an index has keys and within")]
+    UnknownKey { key: String },
+    #[error("within is true or false")]
+    InvalidWithin,
+    #[error("an index has one lookup key and an optional sort key")]
+    WrongKeyCount,
+}
+
+fn parse_pointer(value: &Value) -> Result<Arc<str>, IndexError> {
     let is_pointer = |text: &&str| {
         let mut escapes = text.split('~').skip(1);
         let is_escaped = escapes.all(|rest| rest.starts_with(['0', '1']));
@@ -65,12 +81,7 @@ fn parse_pointer(value: &Value) -> Result<Arc<str>, String> {
     };
     let pointer = value.as_str().filter(|text| is_pointer(text) || is_typed(text));
     let pointer = pointer.map(Arc::from);
-    pointer.ok_or_else(|| {
-        format!(
-            "{value} is not a JSON pointer; write one like \"/email\" or \"/address/city\", of \
-             {MAX_POINTER_BYTES} bytes at most"
-        )
-    })
+    pointer.ok_or_else(|| IndexError::InvalidPointer { value: value.clone() })
 }
 
 impl IndexDefinition {
@@ -79,18 +90,18 @@ impl IndexDefinition {
         is_typed(&self.lookup_field) || self.sort_field.as_deref().is_some_and(is_typed)
     }
 
-    fn parse(value: &Value) -> Result<Self, String> {
+    fn parse(value: &Value) -> Result<Self, IndexError> {
         let (keys, within) = match value.as_object() {
             None => (value, &Value::Null),
             Some(object) => match object.keys().find(|key| *key != "keys" && *key != "within") {
                 Some(key) => {
-                    return Err(format!("{key:?} is unknown; an index has keys and within"));
+                    return Err(IndexError::UnknownKey { key: key.clone() });
                 }
                 None => (&value["keys"], &value["within"]),
             },
         };
         let within = within.as_bool().or(within.is_null().then_some(false));
-        let is_local = within.ok_or("within is true or false")?;
+        let is_local = within.ok_or(IndexError::InvalidWithin)?;
         let keys = keys.as_array().map_or(std::slice::from_ref(keys), Vec::as_slice);
         match keys {
             [first, rest @ ..] if rest.len() <= 1 => Ok(IndexDefinition {
@@ -98,7 +109,7 @@ impl IndexDefinition {
                 sort_field: rest.first().map(parse_pointer).transpose()?,
                 is_local,
             }),
-            _ => Err("an index has one lookup key and an optional sort key".to_owned()),
+            _ => Err(IndexError::WrongKeyCount),
         }
     }
 
@@ -113,22 +124,33 @@ impl IndexDefinition {
     }
 }
 
-impl TryFrom<Value> for Indexes {
-    type Error = String;
+/// An error from parsing a table's `indexes` setting.
+#[derive(Debug, thiserror::Error)]
+pub enum IndexesError {
+    #[error(r#"write them by their names, like {{"by_email": "/email"}}"#)]
+    NotAnObject,
+    #[error("{name:?} is not a valid name; a name has {NAME_RULE}")]
+    InvalidName { name: String },
+    #[error("{name}: {reason}")]
+    InvalidIndex { name: String, reason: IndexError },
+}
 
-    fn try_from(value: Value) -> Result<Self, String> {
+impl TryFrom<Value> for Indexes {
+    type Error = IndexesError;
+
+    fn try_from(value: Value) -> Result<Self, IndexesError> {
         let value = match value {
             Value::Null => return Ok(Indexes::default()),
             Value::Object(value) => value,
-            _ => return Err(r#"write them by their names, like {"by_email": "/email"}"#.to_owned()),
+            _ => return Err(IndexesError::NotAnObject),
         };
         let mut indexes = BTreeMap::new();
         for (name, index) in value.iter().filter(|(_, index)| !index.is_null()) {
             if !is_valid_long_name(name) {
-                return Err(format!("{name:?} is not a valid name; a name has {NAME_RULE}"));
+                return Err(IndexesError::InvalidName { name: name.clone() });
             }
-            let index =
-                IndexDefinition::parse(index).map_err(|reason| format!("{name}: {reason}"))?;
+            let index = IndexDefinition::parse(index)
+                .map_err(|reason| IndexesError::InvalidIndex { name: name.clone(), reason })?;
             indexes.insert(Arc::from(&**name), index);
         }
         Ok(Indexes(indexes))

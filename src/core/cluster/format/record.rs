@@ -15,6 +15,7 @@ use serde_json::{Map, Value};
 
 use super::definition::TableDefinitionV3;
 use crate::catalog::TableDefinition;
+use crate::catalog::table_spec::TableSpecError;
 use crate::membership::MembershipRecord;
 
 /// The pre-0.1 version of the membership record, whose catalog had no reconciler histories.
@@ -102,28 +103,38 @@ pub fn write_config_tables(tables: &ConfigTables) -> Vec<u8> {
     })
 }
 
+/// An error from decoding the record of the config file's tables.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigTablesError {
+    #[error("a newer kinfold wrote it (format version {version}); start that release")]
+    NewerFormat { version: u8 },
+    #[error("{name}: {error}")]
+    InvalidTable { name: String, error: TableSpecError },
+    #[error(transparent)]
+    Postcard(#[from] postcard::Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
 /// Decodes the record of the config file's table definitions.
 ///
 /// # Errors
 ///
-/// Returns a message if the record is malformed or from a newer release.
-pub fn read_config_tables(bytes: &[u8]) -> Result<ConfigTables, String> {
+/// Returns an error if the record is malformed or from a newer release.
+pub fn read_config_tables(bytes: &[u8]) -> Result<ConfigTables, ConfigTablesError> {
     let [0, version, json @ ..] = bytes else {
         let parsed: BTreeMap<String, TableDefinitionV3> =
-            super::decode(bytes, super::FIRST_VERSION).map_err(|error| error.to_string())?;
+            super::decode(bytes, super::FIRST_VERSION)?;
         let tables = parsed.into_iter();
         return Ok(tables.map(|(name, definition)| (name, definition.into())).collect());
     };
     if u32::from(*version) > super::NEWEST {
-        return Err(format!(
-            "a newer kinfold wrote it (format version {version}); start that release"
-        ));
+        return Err(ConfigTablesError::NewerFormat { version: *version });
     }
-    let by_name: BTreeMap<String, Map<String, Value>> =
-        serde_json::from_slice(json).map_err(|error| error.to_string())?;
+    let by_name: BTreeMap<String, Map<String, Value>> = serde_json::from_slice(json)?;
     let parsed = |(name, spec)| match TableDefinition::from_json(spec) {
         Ok(definition) => Ok((name, definition)),
-        Err(error) => Err(format!("{name}: {error}")),
+        Err(error) => Err(ConfigTablesError::InvalidTable { name, error }),
     };
     by_name.into_iter().map(parsed).collect()
 }

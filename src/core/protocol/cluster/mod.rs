@@ -45,6 +45,15 @@ pub(super) enum ReplicationChange {
     TablesAltered,
 }
 
+/// The reason why the cluster state does not allow this node to serve clients.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ReadinessError {
+    #[error("no layout is known yet")]
+    NoLayout,
+    #[error(transparent)]
+    Membership(#[from] kinfold_cluster::membership::NotReadyReason),
+}
+
 /// This node's view of cluster membership, rings and tables.
 pub(super) struct ClusterView {
     pub membership: Membership,
@@ -204,9 +213,9 @@ impl ClusterView {
     }
 
     /// Returns `Ok` if this node can serve clients, and otherwise the reason.
-    pub fn readiness(&self, now_ms: u64) -> Result<(), String> {
-        self.membership.is_ready(now_ms).map_err(|reason| reason.to_string())?;
-        if self.write_rings.is_empty() { Err("no layout is known yet".to_owned()) } else { Ok(()) }
+    pub fn readiness(&self, now_ms: u64) -> Result<(), ReadinessError> {
+        self.membership.is_ready(now_ms)?;
+        if self.write_rings.is_empty() { Err(ReadinessError::NoLayout) } else { Ok(()) }
     }
 
     /// Records which partitions the rebuild has not finished.

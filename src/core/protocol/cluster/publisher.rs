@@ -204,7 +204,7 @@ impl CatalogPublisher {
         let now_ms = ctx.now_ms();
         let membership = &ctx.cluster.membership;
         if let Err(reason) = ctx.cluster.readiness(now_ms) {
-            return ctx.respond(request, Err(PublishError::NotReady(reason)));
+            return ctx.respond(request, Err(PublishError::NotReady(reason.to_string())));
         }
         if self.pending_changes.len() >= MAX_PENDING_CHANGES {
             return ctx.respond(request, Err(PublishError::Overloaded));

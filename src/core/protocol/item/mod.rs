@@ -241,7 +241,7 @@ impl ItemCoordinator {
             return Err(Rejection::NotReady("the node is shutting down".to_owned()));
         }
         let readiness = io.cluster.readiness(io.now.monotonic_ms);
-        readiness.map_err(Rejection::NotReady)?;
+        readiness.map_err(|reason| Rejection::NotReady(reason.to_string()))?;
         if !io.cluster.has_partition(item.partition) {
             return Err(Rejection::NotReady("the layout has no such partition".to_owned()));
         }

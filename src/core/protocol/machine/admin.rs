@@ -16,7 +16,7 @@ use super::{
     Arc, Counters, Effect, Machine, Membership, MembershipEffect, MembershipRecord, Now,
     RepairSettings, Tables, TransferProgress, io, misplaced,
 };
-use crate::cluster::primaries;
+use crate::cluster::{ReadinessError, primaries};
 use crate::format::record::{RecordError, read_membership};
 use crate::strict_tables::StrictStatusQuery;
 use crate::trees::MerkleTrees;
@@ -87,17 +87,17 @@ impl Machine {
     }
 
     /// Returns `Ok` if this node can serve clients, and otherwise the reason.
-    pub fn readiness(&self) -> Result<(), String> {
+    pub fn readiness(&self) -> Result<(), ReadinessError> {
         self.cluster.readiness(self.node_state.now.monotonic_ms)
     }
 
     /// Returns `Ok` if new client traffic should be routed to this node, and otherwise the reason.
     /// The node may still serve requests that reach it.
-    pub fn traffic_readiness(&self) -> Result<(), String> {
+    pub fn traffic_readiness(&self) -> Result<(), ReadinessError> {
         self.readiness()?;
         let membership = self.membership();
         let accepts_traffic = membership.check_traffic_readiness(self.node_state.now.monotonic_ms);
-        accepts_traffic.map_err(|reason| reason.to_string())
+        accepts_traffic.map_err(ReadinessError::Membership)
     }
 
     /// Reports this node's information about the node called `name`; see [`PeerReport`].

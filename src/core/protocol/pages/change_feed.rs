@@ -119,7 +119,7 @@ impl ChangeFeedCoordinator {
             Some(_) if self.consumers.len() >= MAX_CONSUMERS => Err(Rejection::Overloaded),
             Some(table) => match io.cluster.readiness(now_ms) {
                 Ok(()) => Ok(table.clone()),
-                Err(reason) => Err(Rejection::NotReady(reason)),
+                Err(reason) => Err(Rejection::NotReady(reason.to_string())),
             },
         };
         let table = match table {

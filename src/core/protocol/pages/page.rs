@@ -86,7 +86,7 @@ impl ScanCoordinator {
         let table =
             match (io.cluster.table(params.table), io.cluster.readiness(io.now.monotonic_ms)) {
                 (None, _) => Err(Rejection::NoSuchTable),
-                (_, Err(reason)) => Err(Rejection::NotReady(reason)),
+                (_, Err(reason)) => Err(Rejection::NotReady(reason.to_string())),
                 _ if is_full => Err(Rejection::Overloaded),
                 (Some(table), Ok(())) => Ok(table.clone()),
             };

@@ -332,12 +332,22 @@ impl RecoveredIndexState {
     }
 }
 
+/// Corruption that makes a store file unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum FileCorruption {
+    #[error("row {id} has an invalid key")]
+    InvalidKey { id: i64 },
+    /// The first problem that the integrity check reported.
+    #[error("{0}")]
+    IntegrityCheck(String),
+}
+
 /// Recovers the unindexed rows by scanning the table from the watermark. The inner error describes
 /// corruption that makes the file unusable.
 pub fn load(
     connection: &Connection,
     limits: UnindexedLimits,
-) -> rusqlite::Result<Result<RecoveredIndexState, String>> {
+) -> rusqlite::Result<Result<RecoveredIndexState, FileCorruption>> {
     let indexed_below = file::get_property(connection, INDEXED_BELOW_PROPERTY)?.unwrap_or(1);
     let max_id: Option<i64> =
         connection.query_row("SELECT max(id) FROM items", [], |row| row.get(0))?;
@@ -362,7 +372,7 @@ pub fn load(
         let partition = u32::try_from(columns.get::<_, i64>(1)?).ok().map(Partition);
         let key = ItemKey::decode(columns.get_ref(2)?.as_blob()?);
         let (Some(partition), Some(key)) = (partition, key) else {
-            return Ok(Err(format!("row {id} has an invalid key")));
+            return Ok(Err(FileCorruption::InvalidKey { id }));
         };
         rows.add(UnindexedRow {
             partition,

@@ -81,6 +81,22 @@ pub struct ItemCopier<'a> {
     stats: Arc<CopyStats>,
 }
 
+/// The reason why a source item cannot be stored in the target table.
+#[derive(Debug, thiserror::Error)]
+enum ConversionError {
+    #[error("the item has {count} unresolved siblings")]
+    UnresolvedSiblings { count: usize },
+    #[error("the data type has no state for the item")]
+    MissingState,
+    #[error("the value is not an integer")]
+    NotAnInteger,
+    #[error("the new table's data type rejects the value")]
+    ValueRejected,
+    /// The reconciler did not merge the siblings, for this reason.
+    #[error("{0}")]
+    MergeFailed(String),
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -266,7 +282,7 @@ impl<'a> ItemCopier<'a> {
                     Some((key, set))
                 }
                 Err(reason) if conflicts.listed.len() < MAX_LISTED_CONFLICTS => {
-                    conflicts.listed.insert(name, reason);
+                    conflicts.listed.insert(name, reason.to_string());
                     None
                 }
                 Err(_) => {
@@ -285,25 +301,27 @@ impl<'a> ItemCopier<'a> {
         key: &ItemKey,
         set: SiblingSet,
         now_us: u64,
-    ) -> Result<SiblingSet, String> {
+    ) -> Result<SiblingSet, ConversionError> {
         let dot = self.dot_for_copy(&set);
         let (response, state) = self.target.view.resolve(key, set, now_us);
         let value = match response {
             Response::Value(value) => value,
             Response::Siblings { set, reason, .. } => {
-                return Err(reason
-                    .unwrap_or_else(|| format!("the item has {} unresolved siblings", set.len())));
+                return Err(reason.map_or(
+                    ConversionError::UnresolvedSiblings { count: set.len() },
+                    ConversionError::MergeFailed,
+                ));
             }
             _ => return Ok(SiblingSet::new()),
         };
         let bytes = match &self.target.conversion {
             ItemConversion::Value => value.value,
-            ItemConversion::State => state.ok_or("the data type has no state for the item")?,
+            ItemConversion::State => state.ok_or(ConversionError::MissingState)?,
             ItemConversion::Number(view) => {
                 let number = serde_json::from_slice::<i64>(&value.value);
-                let number = number.map_err(|_| "the value is not an integer")?;
+                let number = number.map_err(|_| ConversionError::NotAnInteger)?;
                 let set = view.apply_operations(key, &[json!({ "set": number })]);
-                set.ok_or("the new table's data type rejects the value")?.0
+                set.ok_or(ConversionError::ValueRejected)?.0
             }
         };
         let written_us = value.written_at_us.unwrap_or(now_us);

@@ -27,7 +27,7 @@ use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
 use super::{page_cache, wal};
 use crate::sqlite::unindexed::{
-    self, INDEXED_BELOW_PROPERTY, RecoveredIndexState, UnindexedLimits,
+    self, FileCorruption, INDEXED_BELOW_PROPERTY, RecoveredIndexState, UnindexedLimits,
 };
 use crate::sqlite::{MAX_FILES, OpenError, StoreOptions};
 
@@ -118,11 +118,11 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
         return Ok(FileStatus::Empty);
     }
     let is_suspect = lost_commits || file::suspect_marker_path(dir, file).exists();
-    let check_and_load = || -> rusqlite::Result<Result<RecoveredIndexState, String>> {
+    let check_and_load = || -> rusqlite::Result<Result<RecoveredIndexState, FileCorruption>> {
         if is_suspect {
             tracing::warn!(path = %path.display(), "running a full integrity check");
             if let Some(corruption) = check_integrity(&connection)? {
-                return Ok(Err(corruption));
+                return Ok(Err(FileCorruption::IntegrityCheck(corruption)));
             }
         }
         let bounds = UnindexedLimits { max_rows: options.max_unindexed_rows };
@@ -134,7 +134,7 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
             lost_commits,
             unindexed_rows: Box::new(unindexed_rows),
         }),
-        Ok(Err(corruption)) => Ok(FileStatus::Corrupt(corruption)),
+        Ok(Err(corruption)) => Ok(FileStatus::Corrupt(corruption.to_string())),
         Err(error) if is_corruption(&error) => Ok(FileStatus::Corrupt(error.to_string())),
         Err(error) => Err(OpenError::sqlite_error(&path, error)),
     }
