@@ -305,8 +305,7 @@ impl StrictTables {
     /// Passes a store result to the Raft groups.
     pub fn on_stored(&mut self, io: &mut Io<'_>, job: u64, reply: StoreResult) {
         let reply: Result<StrictStoreReply, String> = match reply {
-            Ok(StoreReply::Strict(reply)) => Ok(reply),
-            Ok(other) => unreachable!("unexpected reply to a strict store request: {other:?}"),
+            Ok(reply) => Ok(StoreReply::into_payload(reply)),
             Err(corruption @ StoreError::Corrupt(_)) => {
                 Ok(StrictStoreReply::Unreadable(corruption.to_string()))
             }
