@@ -161,7 +161,7 @@ fn documented_sql_queries_work_on_backup_file() {
     cluster.client(0).put(&path, r#"{"name":"Alice"}"#).assert_status(204);
     let fixture = BackupFixture::new(&cluster);
     fixture.run(&["backup", "all.backup"], 0);
-    let queries = shell_blocks("# Backups");
+    let queries = shell_blocks("# Backup and restore");
     let queries = queries.iter().find(|block| block.contains("sqlite3")).expect("queries");
     for query in queries.lines() {
         let sql = query.split('"').nth(1).expect("a query");
