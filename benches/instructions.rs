@@ -28,7 +28,7 @@ use comfy_table::{CellAlignment, Table, presets};
 use guard::{Book, Circumstances, Entry, GROWTH_PERCENT, Line, SHRINK_PERCENT, Verdict};
 
 mod guard;
-mod scenes;
+mod scenarios;
 
 /// How many times a scene is counted, at most: what the first of them does once
 /// should not weigh.
@@ -250,7 +250,7 @@ fn keep(profile: &Path, named: &Path) -> anyhow::Result<u64> {
 
 /// Plays the scenes whose names hold this, and tells of each before the next.
 fn perform(only: &str) {
-    let wanted = scenes::instruction_count_scenarios().into_iter();
+    let wanted = scenarios::instruction_count_scenarios().into_iter();
     for mut scene in wanted.filter(|scene| scene.name.contains(only)) {
         let mut unwatched = |work: &mut dyn FnMut()| work();
         scene.run(WARM_UP.min(scene.batch_size), &mut unwatched);

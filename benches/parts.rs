@@ -15,10 +15,10 @@ use criterion::Criterion;
 use criterion::measurement::Measurement;
 use kinfold_store::sqlite::Durability;
 
-use scenes::Scenario;
-use scenes::cpu_time::CpuTime;
+use scenarios::Scenario;
+use scenarios::cpu_time::CpuTime;
 
-mod scenes;
+mod scenarios;
 
 const MEASUREMENT_TIME: Duration = Duration::from_secs(2);
 const WARM_UP_TIME: Duration = Duration::from_millis(500);
@@ -36,13 +36,13 @@ fn main() {
         .warm_up_time(WARM_UP_TIME)
         .measurement_time(MEASUREMENT_TIME)
         .configure_from_args();
-    let mut scenarios = scenes::instruction_count_scenarios();
-    scenarios.extend(scenes::protocol::ring_scenarios());
+    let mut scenarios = scenarios::instruction_count_scenarios();
+    scenarios.extend(scenarios::protocol::ring_scenarios());
     // Sequential puts with `Durability::Os` are already among the instruction-counted scenarios.
-    scenarios.push(scenes::storage::put_scenario(Durability::Commit, 1));
+    scenarios.push(scenarios::storage::put_scenario(Durability::Commit, 1));
     for concurrency in [8, 64] {
         for durability in [Durability::Os, Durability::Commit] {
-            scenarios.push(scenes::storage::put_scenario(durability, concurrency));
+            scenarios.push(scenarios::storage::put_scenario(durability, concurrency));
         }
     }
     for scenario in scenarios {
