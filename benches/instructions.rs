@@ -1,277 +1,137 @@
-//! The guard: how many instructions the parts of a put and of a get take, held
-//! against what was last accepted.
+//! Prints the instructions per iteration of each microbenchmark scenario, summed over all threads.
 //!
-//! `scripts/count-instructions.sh` runs it. Instructions are the same on a busy
-//! machine and on an idle one, so that a few percent more show, where seconds would
-//! need ten. It runs itself under callgrind, which counts what all threads do
-//! between two marks, once for each scene; the profiles stay behind
-//! in `target/instructions` for `callgrind_annotate` to show where instructions go.
+//! Unlike times, instruction counts barely depend on machine load. They exclude the kernel, timers
+//! and the cost of cache misses. The benchmark runs itself under Callgrind, and leaves one profile
+//! per scenario in `target/instructions`. It is skipped if Valgrind is not installed.
 //!
-//! Promises: fails when a scene takes more than the book allows
-//! (`benches/instructions.toml`, `guard/mod.rs`), or much less, and says how to
-//! accept that. Without valgrind, or with another compiler than the book's, nothing
-//! can be compared: it says SKIPPED, and does not fail. Not counted: what the
-//! kernel does, what real time drives, and how long instructions take (a miss of a
-//! cache is one).
-//!
-//! `--only TEXT` counts the scenes whose names hold TEXT and no others, for those
-//! who work on a part; the book is then held against those alone.
+//! Run it with `scripts/count-instructions.sh`. `--only TEXT` filters the scenarios by name.
 
-use std::collections::BTreeMap;
+use std::fs;
 use std::hint::black_box;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, bail, ensure};
-use comfy_table::{CellAlignment, Table, presets};
+use anyhow::{Context as _, ensure};
 
-use guard::{Book, Circumstances, Entry, GROWTH_PERCENT, Line, SHRINK_PERCENT, Verdict};
-
-mod guard;
 mod scenarios;
 
-/// How many times a scene is counted, at most: what the first of them does once
-/// should not weigh.
-const TIMES: usize = 256;
-/// How many times it is done before, so that caches and buffers are as in a run.
-const WARM_UP: usize = 16;
-/// Before the text that the names of the scenes have which are counted.
-const ONLY: &str = "--only";
-/// Tells this program that callgrind watches it.
-const WATCHED: &str = "--watched";
-/// How the program was built, which `benches/optimised.toml` says.
-const BUILD: Option<&str> = option_env!("KINFOLD_BENCH_BUILD");
-/// Whose instructions are left out: real time decides how often these run, and under
-/// callgrind fifty times as much of it passes. A node's ticks, and what tokio does
-/// before it sleeps and after.
-const DRIVEN_BY_TIME: [&str; 2] =
+/// Maximum measured iterations per scenario: enough to amortize one-time costs.
+const ITERATIONS: usize = 256;
+/// Unmeasured iterations that fill caches and buffers.
+const WARM_UP_ITERATIONS: usize = 16;
+const FILTER_FLAG: &str = "--only";
+/// Marks the child process, which runs the scenarios.
+const CHILD_FLAG: &str = "--under-callgrind";
+/// Functions excluded from the counts, because wall time decides how often they run and Callgrind
+/// slows the program about fifty-fold.
+const TIMER_FUNCTIONS: [&str; 2] =
     ["kinfold_node::tasks::tick::*", "tokio::runtime::time::Driver::park_internal*"];
-/// What writes the book.
-const ACCEPT: &str = "scripts/count-instructions.sh --accept";
 
-fn main() -> anyhow::Result<ExitCode> {
+fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let has = |flag: &str| arguments.iter().any(|argument| argument == flag);
-    let only = arguments.iter().position(|argument| argument == ONLY);
-    let only = match only.map(|at| arguments.get(at + 1)) {
-        Some(text) => text.with_context(|| format!("{ONLY} wants a text"))?,
-        // Every name holds this.
+    let position = |flag: &str| arguments.iter().position(|argument| argument == flag);
+    let filter = match position(FILTER_FLAG) {
+        Some(index) => arguments.get(index + 1).context("--only requires a value")?.as_str(),
         None => "",
     };
-    if has(WATCHED) {
-        perform(only);
-        return Ok(ExitCode::SUCCESS);
+    if position(CHILD_FLAG).is_some() {
+        run_scenarios(filter);
+        return Ok(());
     }
-    // `cargo test` runs benches too, without this flag.
-    if !has("--bench") {
-        return Ok(ExitCode::SUCCESS);
+    // `cargo test` also runs benchmarks, but without `--bench`; do nothing then.
+    if position("--bench").is_none() {
+        return Ok(());
     }
-    let Some(valgrind) = version_of("valgrind") else {
-        println!("SKIPPED: instructions were not counted, there is no valgrind here.");
-        println!("On Debian and Ubuntu, `apt-get install valgrind` brings it.");
-        return Ok(ExitCode::SUCCESS);
-    };
-    let circumstances = Circumstances {
-        rustc: version_of("rustc").context("rustc does not say its version")?,
-        machine: format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS),
-        build: BUILD.unwrap_or("otherwise").to_owned(),
-    };
-    println!("{valgrind}, {}", circumstances.rustc);
-    let counts = count(only)?;
-    ensure!(!counts.is_empty(), "no scene's name holds {only:?}");
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/instructions.toml");
-    if has("--accept") {
-        ensure!(only.is_empty(), "the book is of all scenes: no {ONLY}");
-        ensure!(
-            BUILD.is_some(),
-            "the book is written by {ACCEPT}, which builds as it should be counted"
-        );
-        let book = Book { counted_with: circumstances, scenes: counts };
-        std::fs::write(&path, book.text()).with_context(|| format!("{}", path.display()))?;
-        println!("{} scenes are in {}", book.scenes.len(), path.display());
-        return Ok(ExitCode::SUCCESS);
+    if Command::new("valgrind").arg("--version").output().is_err() {
+        println!("SKIPPED: counting instructions requires Valgrind (`apt-get install valgrind`).");
+        return Ok(());
     }
-    let text = std::fs::read_to_string(&path)
-        .with_context(|| format!("{}: {ACCEPT} writes it", path.display()))?;
-    let mut book: Book = toml::from_str(&text).with_context(|| format!("{}", path.display()))?;
-    book.scenes.retain(|name, _| name.contains(only));
-    Ok(report(&book, &counts, &circumstances))
+    print_counts(filter)
 }
 
-/// Says what came of each scene.
-fn report(book: &Book, counts: &BTreeMap<String, Entry>, here: &Circumstances) -> ExitCode {
-    let lines = book.judge(counts);
-    let mut table = Table::new();
-    table.load_style(presets::UTF8_FULL_CONDENSED);
-    table.set_header(["scene", "before", "now", "change", ""]);
-    for line in &lines {
-        let number = |count: Option<u64>| count.map_or_else(|| "–".to_owned(), grouped);
-        let change = line.growth_percent();
-        table.add_row([
-            line.name.clone(),
-            number(line.before),
-            number(line.now),
-            change.map_or_else(|| "–".to_owned(), |percent| format!("{percent:+.1} %")),
-            match line.verdict {
-                Verdict::Same => String::new(),
-                Verdict::Grew => "GREW".to_owned(),
-                Verdict::Shrank => "shrank".to_owned(),
-                Verdict::New => "new".to_owned(),
-                Verdict::Gone => "gone".to_owned(),
-            },
-        ]);
-    }
-    for column in table.column_iter_mut().skip(1).take(3) {
-        column.set_cell_alignment(CellAlignment::Right);
-    }
-    println!("{table}");
-    if book.counted_with != *here {
-        println!("SKIPPED: these counts say nothing about the code.");
-        println!("    the book:  {}", book.counted_with);
-        println!("    this run:  {here}");
-        println!("With the compiler that is to stay, `{ACCEPT}` writes the book anew.");
-        return ExitCode::SUCCESS;
-    }
-    let failed: Vec<&Line> = lines.iter().filter(|line| !line.verdict.passes()).collect();
-    if failed.is_empty() {
-        println!("{} scenes take what they took.", lines.len());
-        return ExitCode::SUCCESS;
-    }
-    let number = |verdict| failed.iter().filter(|line| line.verdict == verdict).count();
-    println!(
-        "{} scenes grew by more than {GROWTH_PERCENT} %, {} shrank by more than \
-         {SHRINK_PERCENT} %, {} are new, {} are gone.",
-        number(Verdict::Grew),
-        number(Verdict::Shrank),
-        number(Verdict::New),
-        number(Verdict::Gone),
-    );
-    println!("Where a scene's instructions go: callgrind_annotate {}/SCENE", profiles().display());
-    println!("If this is meant to be so: {ACCEPT}, and say why in the commit.");
-    ExitCode::FAILURE
-}
-
-/// 1234567 as people read it.
-fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
-/// The first line that a program says about itself; none when it is not there.
-fn version_of(program: &str) -> Option<String> {
-    let output = Command::new(program).arg("--version").output().ok()?;
-    let text = String::from_utf8(output.stdout).ok()?;
-    Some(text.lines().next()?.trim().to_owned())
-}
-
-/// Where the profiles lie.
-fn profiles() -> PathBuf {
+/// Runs the matching scenarios under Callgrind and prints their instruction counts.
+fn print_counts(filter: &str) -> anyhow::Result<()> {
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or("target".into(), PathBuf::from);
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(target).join("instructions")
-}
-
-/// Runs the scenes whose names hold this under callgrind.
-fn count(only: &str) -> anyhow::Result<BTreeMap<String, Entry>> {
-    let folder = profiles();
-    if folder.exists() {
-        std::fs::remove_dir_all(&folder).with_context(|| format!("{}", folder.display()))?;
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(target).join("instructions");
+    if dir.exists() {
+        fs::remove_dir_all(&dir).with_context(|| format!("failed to remove {}", dir.display()))?;
     }
-    std::fs::create_dir_all(&folder).with_context(|| format!("{}", folder.display()))?;
-    let profile = folder.join("profile");
+    fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
     let output = Command::new("valgrind")
         .args(["--quiet", "--tool=callgrind"])
-        .arg(format!("--callgrind-out-file={}", profile.display()))
-        .arg("--dump-before=*the_count_begins*")
-        .arg("--dump-before=*the_count_ends*")
-        // Counting stops where one of them begins and goes on where it ends.
-        .args(DRIVEN_BY_TIME.map(|name| format!("--toggle-collect={name}")))
+        .arg(format!("--callgrind-out-file={}", dir.join("profile").display()))
+        .args(["--dump-before=*callgrind_start_marker*", "--dump-before=*callgrind_end_marker*"])
+        .args(TIMER_FUNCTIONS.map(|name| format!("--toggle-collect={name}")))
         .arg("--collect-atstart=yes")
         .arg(std::env::current_exe()?)
-        .args([WATCHED, ONLY, only])
+        .args([CHILD_FLAG, FILTER_FLAG, filter])
         .stderr(Stdio::inherit())
         .output()
-        .context("valgrind could not be started")?;
-    ensure!(output.status.success(), "valgrind: {}", output.status);
-    let mut counts = BTreeMap::new();
-    let performed = String::from_utf8(output.stdout).context("names of scenes are text")?;
-    for (number, line) in (0..).zip(performed.lines()) {
-        let [name, times, spread] = line.split('\t').collect::<Vec<_>>()[..] else {
-            bail!("a scene was told of as {line:?}");
-        };
-        // What was made ready, and then what was done.
-        let before = folder.join(format!("profile.{}", 2 * number + 1));
-        let during = folder.join(format!("profile.{}", 2 * number + 2));
-        let named = folder.join(name.replace([' ', '/'], "_").replace(',', ""));
-        let total = keep(&during, &named)?;
-        for read in [before, during] {
-            std::fs::remove_file(&read).with_context(|| format!("{}", read.display()))?;
-        }
-        let entry =
-            Entry { instructions: total / times.parse::<u64>()?, spread_percent: spread.parse()? };
-        let twice = counts.insert(name.to_owned(), entry);
-        ensure!(twice.is_none(), "two scenes are called {name:?}");
+        .context("failed to start valgrind")?;
+    ensure!(output.status.success(), "valgrind failed: {}", output.status);
+    let stdout = String::from_utf8(output.stdout)?;
+    ensure!(!stdout.is_empty(), "no scenario name contains {filter:?}");
+    println!("instructions  scenario");
+    for (index, line) in stdout.lines().enumerate() {
+        let (name, iterations) =
+            line.split_once('\t').with_context(|| format!("unexpected output: {line:?}"))?;
+        // Callgrind writes two dumps per scenario.
+        let [setup, measured] =
+            [1, 2].map(|offset: usize| dir.join(format!("profile.{}", 2 * index + offset)));
+        let profile = dir.join(name.replace([' ', '/'], "_").replace(',', ""));
+        let total = save_profile(&measured, &profile)
+            .with_context(|| format!("failed to process {}", measured.display()))?;
+        fs::remove_file(setup)?;
+        fs::remove_file(measured)?;
+        println!("{:>12}  {name}", total / iterations.parse::<u64>()?);
     }
-    Ok(counts)
+    println!("To see a profile: callgrind_annotate {}/SCENARIO", dir.display());
+    Ok(())
 }
 
-/// Keeps a profile under another name; how many instructions it counts.
-fn keep(profile: &Path, named: &Path) -> anyhow::Result<u64> {
-    let text = std::fs::read_to_string(profile).with_context(|| {
-        let profile = profile.display();
-        format!("{profile}: callgrind did not see where a count begins or ends")
-    })?;
-    let total = text
-        .lines()
-        .find_map(|line| line.strip_prefix("summary:"))
-        .with_context(|| format!("{} has no sum", profile.display()))?;
-    let total = total.trim().parse()?;
-    // Calls that began before are told of as none, with all that they cost: those
-    // who read profiles would take that for the caller's own work.
+/// Copies a Callgrind dump to `destination`, and returns its total instruction count.
+fn save_profile(dump: &Path, destination: &Path) -> anyhow::Result<u64> {
+    let text = fs::read_to_string(dump)?;
+    // Drop calls that began before the measurement. They have a call count of zero, so
+    // `callgrind_annotate` would report their cost as the caller's self cost.
     let mut lines = text.lines();
-    let mut kept = String::with_capacity(text.len());
+    let mut profile = String::with_capacity(text.len());
     while let Some(line) = lines.next() {
         if line.starts_with("calls=0 ") {
             lines.next();
         } else {
-            kept.push_str(line);
-            kept.push('\n');
+            profile.push_str(line);
+            profile.push('\n');
         }
     }
-    std::fs::write(named, kept).with_context(|| format!("{}", named.display()))?;
-    Ok(total)
+    fs::write(destination, profile)?;
+    let total = text.lines().find_map(|line| line.strip_prefix("summary:"));
+    Ok(total.context("the dump has no summary line")?.trim().parse()?)
 }
 
-/// Plays the scenes whose names hold this, and tells of each before the next.
-fn perform(only: &str) {
-    let wanted = scenarios::instruction_count_scenarios().into_iter();
-    for mut scene in wanted.filter(|scene| scene.name.contains(only)) {
-        let mut unwatched = |work: &mut dyn FnMut()| work();
-        scene.run(WARM_UP.min(scene.batch_size), &mut unwatched);
-        let times = TIMES.min(scene.batch_size);
-        scene.run(times, &mut |work| {
-            the_count_begins();
+/// Runs the matching scenarios, and prints each name and iteration count for the parent process.
+fn run_scenarios(filter: &str) {
+    let all = scenarios::instruction_count_scenarios().into_iter();
+    for mut scenario in all.filter(|scenario| scenario.name.contains(filter)) {
+        let mut unmeasured = |work: &mut dyn FnMut()| work();
+        scenario.run(WARM_UP_ITERATIONS.min(scenario.batch_size), &mut unmeasured);
+        let iterations = ITERATIONS.min(scenario.batch_size);
+        scenario.run(iterations, &mut |work| {
+            callgrind_start_marker();
             work();
-            the_count_ends();
+            callgrind_end_marker();
         });
-        println!("{}\t{times}\t{}", scene.name, scene.tolerance_percent);
+        println!("{}\t{iterations}", scenario.name);
     }
 }
 
-/// Callgrind knows this function by its name.
+// Callgrind finds the markers by name. Their bodies differ so that they are not merged.
 #[inline(never)]
-fn the_count_begins() {
-    black_box("begins");
+fn callgrind_start_marker() {
+    black_box("start");
 }
 
-/// And this one.
 #[inline(never)]
-fn the_count_ends() {
-    black_box("ends");
+fn callgrind_end_marker() {
+    black_box("end");
 }

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Counts the instructions of the parts of a put and of a get, and compares them with the baseline in
-# benches/instructions.toml. Needs valgrind. `scripts/test-all --long` runs it.
+# Prints the instruction counts of the components of a put and a get. Needs valgrind.
+# `scripts/test-all --long` runs it.
 #
-#   scripts/count-instructions.sh             compares
-#   scripts/count-instructions.sh --accept    rewrites the baseline
+#   scripts/count-instructions.sh                all scenarios
+#   scripts/count-instructions.sh --only TEXT    scenarios whose names contain TEXT
 set -euo pipefail
 cd "$(dirname "$0")/.."
 exec cargo bench --features bench --locked --package kinfold --config benches/optimised.toml --profile dev \

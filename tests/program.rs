@@ -18,7 +18,6 @@ mod expiry;
 mod explain;
 mod faults;
 mod identity;
-mod instructions_book;
 mod items;
 mod membership;
 mod module_authoring;

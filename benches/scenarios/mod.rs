@@ -41,8 +41,6 @@ pub struct Scenario {
     /// Maximum iterations per batch. All inputs and outputs of a batch stay in memory during its
     /// measurement.
     pub batch_size: usize,
-    /// Allowed variation of the instruction count between runs, in percent.
-    pub tolerance_percent: f64,
     run: Box<dyn FnMut(usize, MeasureFn)>,
 }
 
@@ -63,18 +61,12 @@ impl Scenario {
             });
             assert_eq!(outputs.len(), iterations, "each input must be processed exactly once");
         };
-        Scenario { name: name.into(), batch_size: 1024, tolerance_percent: 0.0, run: Box::new(run) }
+        Scenario { name: name.into(), batch_size: 1024, run: Box::new(run) }
     }
 
     /// Sets the maximum number of iterations per batch.
     pub fn with_batch_size(mut self, batch_size: usize) -> Scenario {
         self.batch_size = batch_size;
-        self
-    }
-
-    /// Sets the allowed variation, for scenarios that depend on thread scheduling or system calls.
-    pub fn with_tolerance(mut self, tolerance_percent: f64) -> Scenario {
-        self.tolerance_percent = tolerance_percent;
         self
     }
 

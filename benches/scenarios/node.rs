@@ -53,9 +53,6 @@ const MAX_STARTUP_STEPS: usize = 10_000;
 const STEPS_UNTIL_IDLE: usize = 200;
 /// Real-time limit for a response: generous enough for a busy machine, but prevents a hang.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Allowed variation of instruction counts, which depend on thread wakeups. Three runs on one
-/// machine differed by 0.3%; other machines may differ more.
-const TOLERANCE_PERCENT: f64 = 10.0;
 
 /// Accepts peer connections for one node.
 async fn listen(listener: TcpListener, transport: Arc<HttpTransport>) {
@@ -325,14 +322,12 @@ pub fn scenarios() -> Vec<Scenario> {
             move || with_cluster(&put_setup, Cluster::next_put),
             move |put| with_cluster(&put_runner, |cluster| cluster.put(put)),
         )
-        .with_batch_size(ITEM_COUNT as usize)
-        .with_tolerance(TOLERANCE_PERCENT),
+        .with_batch_size(ITEM_COUNT as usize),
         Scenario::new(
             "node/get on three",
             move || with_cluster(&get_setup, Cluster::next_get),
             move |request| with_cluster(&get_runner, |cluster| cluster.get(request)),
-        )
-        .with_tolerance(TOLERANCE_PERCENT),
+        ),
         // Concurrent gets amortize shared work, as they do under load.
         Scenario::new(
             format!("node/{CONCURRENT_GETS} gets at once on three"),
@@ -342,7 +337,6 @@ pub fn scenarios() -> Vec<Scenario> {
                 })
             },
             move |requests| with_cluster(&batch_runner, |cluster| cluster.get_all(requests)),
-        )
-        .with_tolerance(TOLERANCE_PERCENT),
+        ),
     ]
 }

@@ -265,19 +265,11 @@ pub fn read_scenario() -> Scenario {
 /// Returns the store scenarios whose instructions are counted. Most submit one request at a time,
 /// so that group commit does not depend on thread timing.
 pub fn instruction_count_scenarios() -> Vec<Scenario> {
-    let mut scenarios = vec![
+    vec![
         put_scenario(Durability::Os, 1),
         put_scenario(Durability::Os, 16),
         replicated_put_scenario(),
         overwrite_scenario(),
         read_scenario(),
-    ];
-    for scenario in &mut scenarios {
-        scenario.tolerance_percent = STORE_TOLERANCE_PERCENT;
-    }
-    scenarios
+    ]
 }
-
-/// Allowed variation of instruction counts, because thread synchronization needs a varying number
-/// of system calls.
-const STORE_TOLERANCE_PERCENT: f64 = 5.0;
