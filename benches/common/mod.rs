@@ -1,6 +1,6 @@
 //! A cluster of three `kinfold serve` processes for benchmarks, and HTTP connections to it.
 //!
-//! The nodes listen on free local ports and have the tables `raw` and `events` (no reconciler) and
+//! The nodes listen on free local ports and have the tables `raw` (no reconciler) and
 //! `counters` (`pn-counter`). The cluster is healthy when [`Servers::start`] returns, and is killed
 //! when [`Servers`] is dropped. A node can be killed and restarted on its data.
 
@@ -33,8 +33,6 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// The table definitions in the config file that all nodes share.
 pub const TABLE_CONFIG: &str = "\
 [tables.raw]
-[tables.events]
-sort_keys = true
 [tables.counters]
 reconciler = \"pn-counter\"
 ";
@@ -180,7 +178,7 @@ async fn is_ready(address: &str) -> anyhow::Result<bool> {
     if client.get("/readyz").await?.status != StatusCode::OK {
         return Ok(false);
     }
-    for table in ["raw", "events", "counters"] {
+    for table in ["raw", "counters"] {
         if client.get(&format!("/v1/tables/{table}")).await?.status != StatusCode::OK {
             return Ok(false);
         }
