@@ -25,7 +25,7 @@ const CHILD_FLAG: &str = "--under-callgrind";
 /// Functions excluded from the counts, because wall time decides how often they run and Callgrind
 /// slows the program about fifty-fold.
 const TIMER_FUNCTIONS: [&str; 2] =
-    ["kinfold_node::tasks::tick::*", "tokio::runtime::time::Driver::park_internal*"];
+    ["kinfold_node::tasks::run_ticker::*", "tokio::runtime::time::Driver::park_internal*"];
 
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
