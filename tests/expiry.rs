@@ -124,19 +124,3 @@ fn expired_items_are_removed_and_not_resurrected() {
     let basket = item_url("baskets", "7");
     cluster.client(2).get(&basket).assert_status(404);
 }
-
-#[test]
-fn invalid_expiry_times_are_rejected() {
-    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
-    let raw = item_url("raw", "a");
-    for invalid_ttl in ["30", "1797724800000", "2020-01-01T00:00:00Z", "5M", "tomorrow", ""] {
-        let rejected =
-            cluster.client(0).put(&format!("{raw}?expires={invalid_ttl}"), "v").assert_status(400);
-        assert!(rejected.text().contains("30d"), "{invalid_ttl}: {}", rejected.text());
-    }
-    cluster.client(0).get(&format!("{raw}?r=1")).assert_status(404);
-    let delete = kinfold_client::Request::delete(format!("{raw}?expires=1d"));
-    assert_eq!(cluster.client(0).send(delete).status.as_u16(), 400);
-    let table = json!({"expire_after": "100ms"}).to_string();
-    cluster.client(0).put("/v1/tables/short", table).assert_status(422);
-}

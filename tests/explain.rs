@@ -8,7 +8,6 @@ use std::process::{Command, Stdio};
 use kinfold_cluster::catalog::Digest;
 use serde_json::{Value, json};
 
-use crate::common::http::with_header;
 use crate::common::{
     Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, Node, Request, ResponseExt, SharedCluster,
     eventually, item_url,
@@ -140,40 +139,6 @@ fn explains_merged_siblings() {
     // Fuel consumption is the same on every node.
     let fuel = |node: usize| explain(&cluster.nodes[node], &path, "")["fuel"].clone();
     assert_eq!(fuel(0), fuel(1));
-}
-
-#[test]
-fn explains_unmerged_siblings_and_tombstones() {
-    let cluster = shared_cluster();
-    let node = &cluster.nodes[1];
-    let path = item_url("raw", "siblings");
-    node.http().put(&path, "one").assert_status(204);
-    node.http().delete(&path).assert_status(204);
-    let explanation = explain(node, &path, "");
-    assert_eq!(
-        (&explanation["outcome"], &explanation["status"]),
-        (&json!("deleted"), &json!(404)),
-        "{explanation}"
-    );
-    assert_eq!(explanation["code"], "not_found");
-    let siblings = array_field(&explanation, "siblings");
-    assert_eq!((siblings.len(), &siblings[0]["deleted"]), (1, &json!(true)));
-    assert_eq!(siblings[0]["hash"], Value::Null);
-    assert_matches_plain_read(node, &path, &explanation);
-
-    // A blind write becomes a sibling of the tombstone.
-    node.http().put(&path, "two").assert_status(204);
-    let explanation = explain(node, &path, "");
-    assert_eq!(
-        (&explanation["outcome"], &explanation["status"]),
-        (&json!("siblings"), &json!(300)),
-        "{explanation}"
-    );
-    let deleted =
-        array_field(&explanation, "siblings").iter().filter(|entry| entry["deleted"] == true);
-    assert_eq!((deleted.count(), array_field(&explanation, "siblings").len()), (1, 2));
-    assert_eq!((&explanation["value"], &explanation["reason"]), (&Value::Null, &Value::Null));
-    assert_matches_plain_read(node, &path, &explanation);
 }
 
 #[test]
@@ -312,28 +277,6 @@ fn explains_unreachable_replicas() {
         .map(|replica| &replica["node"])
         .collect();
     assert_eq!(responders, ["a"], "{explanation}");
-}
-
-#[test]
-fn invalid_explain_requests_are_rejected() {
-    let cluster = shared_cluster();
-    let path = item_url("raw", "questions");
-    let get_with_query = |query: &str| cluster.client(0).get(&format!("{path}?{query}"));
-    get_with_query("explain=maybe").assert_error(400, "bad_request");
-    get_with_query("explain=true&explain=true").assert_error(400, "bad_request");
-    get_with_query("explain=true&siblings=true").assert_error(400, "bad_request");
-    get_with_query("explain=true&r=9").assert_error(400, "invalid_quorum");
-    get_with_query("explain=false").assert_error(404, "not_found");
-    let missing_table_path = item_url("nowhere", "k");
-    let response = cluster.client(0).get(&format!("{missing_table_path}?explain=true"));
-    response.assert_error(404, "no_such_table");
-    let write = cluster.client(0).put(&format!("{path}?explain=true"), "x");
-    write.assert_error(400, "bad_request");
-    // An explained read ignores `If-None-Match`, because it is not a cacheable representation of
-    // the item.
-    cluster.client(0).put(&path, "x").assert_status(204);
-    let request = with_header(Request::get(format!("{path}?explain=true")), "if-none-match", "*");
-    cluster.client(0).send(request).assert_status(200);
 }
 
 #[test]

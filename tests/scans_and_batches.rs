@@ -7,7 +7,6 @@ use std::thread;
 use crate::common::http::runtime;
 use crate::common::{Cluster, ClusterConfig, ResponseExt, StopOnDrop, wait_until};
 use kinfold_client::{Answer, Ask, Client, Key};
-use serde_json::json;
 
 const TABLE_CONFIG: &str = "[tables.events]\nsort_keys = true\n\n[tables.raw]\n";
 
@@ -142,28 +141,4 @@ fn streaming_scan_resumes_on_another_node() {
     assert_eq!(keys.len(), 1_500);
     assert_eq!(keys.iter().collect::<BTreeSet<_>>().len(), 1_500);
     assert!(rest.ends_with("{\"cursor\":null}\n"));
-}
-
-#[test]
-fn batch_reports_status_per_request() {
-    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    cluster.nodes[2].kill9();
-    cluster.wait_for_peer_status(0, 2, false);
-    let body = json!({"requests": [
-        {"put": {"table": "raw", "partition_key": "a", "value": 1}},
-        {"put": {"table": "raw", "partition_key": "b", "value": 2, "w": 3}},
-        {"get": {"table": "raw", "partition_key": "c", "r": "all"}},
-    ]});
-    let reply = cluster.client(0).post("/v1/batch?timeout_ms=10000", body.to_string());
-    let response = reply.assert_status(409).json_body();
-    let statuses: Vec<u64> = response["answers"]
-        .as_array()
-        .expect("responses")
-        .iter()
-        .map(|response| response["status"].as_u64().expect("a number"))
-        .collect();
-    assert_eq!(statuses[0], 204, "{response}");
-    assert!(statuses[1..].iter().all(|status| [503, 504].contains(status)), "{response}");
-    assert_eq!(response["failed"], 2);
-    assert_eq!(cluster.client(1).get("/v1/tables/raw/items/a").assert_status(200).text(), "1");
 }

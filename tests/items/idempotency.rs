@@ -67,28 +67,6 @@ fn concurrent_operation_retries_apply_once() {
     }
 }
 
-#[test]
-fn retry_does_not_overwrite_newer_value_and_key_reuse_is_rejected() {
-    let cluster = shared_cluster();
-    let path = item_url("raw", "again-later");
-    let first = || with_idempotency_key(Request::put(&path, "milk"), "\"k-1\"");
-    let token = cluster.client(0).send(first()).assert_status(204).context_token();
-    cluster.client(1).put_with_context(&path, "bread", &token).assert_status(204);
-    cluster.client(2).send(first()).assert_status(204);
-    assert_eq!(cluster.client(0).get(&path).assert_status(200).text(), "bread");
-
-    let other = with_idempotency_key(Request::put(&path, "honey"), "k-1");
-    let detail = cluster.client(1).send(other).assert_error(422, "idempotency_key_reused");
-    assert!(detail.contains("new key"), "{detail}");
-    assert_eq!(cluster.client(0).get(&path).assert_status(200).text(), "bread");
-    // Idempotency keys are scoped to one item.
-    let other_item = item_url("raw", "again-elsewhere");
-    cluster
-        .client(0)
-        .send(with_idempotency_key(Request::put(&other_item, "honey"), "k-1"))
-        .assert_status(204);
-}
-
 /// Number of writes between an attempt and its retry: enough to evict the idempotency key from the
 /// item's context.
 const INTERVENING_WRITES: usize = 40;

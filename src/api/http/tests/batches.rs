@@ -278,3 +278,17 @@ async fn batch_rejects_unsupported_headers() {
         assert_eq!(reply.status, status, "{header:?}: {reply:?}");
     }
 }
+
+#[tokio::test]
+async fn unmet_read_quorum_fails_only_its_own_request() {
+    let server = serve().await;
+    let requests = json!([
+        {"put": {"table": "raw", "partition_key": "a", "value": 1}},
+        {"get": {"table": "raw", "partition_key": "b", "r": "all"}},
+    ]);
+    let reply = send_batch(&server, requests).await;
+    reply.assert_problem(409, "batch_incomplete");
+    assert_eq!(reply.json()["failed"], 1);
+    assert_eq!(reply.json()["answers"][1]["status"], 503);
+    assert_eq!(server.get("/v1/tables/raw/items/a").await.body, "1");
+}

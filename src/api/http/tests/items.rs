@@ -454,3 +454,36 @@ async fn unknown_tables_paths_and_methods_are_rejected() {
     let other = server.get_with_headers(ITEM_PATH, &[("accept", "application/json")]).await;
     assert_eq!((other.status.as_u16(), &other.body[..]), (200, &b"x"[..]));
 }
+
+#[tokio::test]
+async fn invalid_expiry_times_are_rejected() {
+    let server = serve().await;
+    for invalid in ["30", "1797724800000", "2020-01-01T00:00:00Z", "5M", "tomorrow", ""] {
+        let reply = server.put(&format!("{ITEM_PATH}?expires={invalid}"), &[], "v").await;
+        let detail = reply.assert_problem(400, "bad_request");
+        assert!(detail.contains("30d"), "{invalid}: {detail}");
+    }
+    assert_eq!(server.get(ITEM_PATH).await.status, 404);
+    assert_eq!(server.delete(&format!("{ITEM_PATH}?expires=1d"), &[]).await.status, 400);
+    let reply = server.put("/v1/tables/short", &[], r#"{"expire_after":"100ms"}"#).await;
+    assert_eq!(reply.status, 422, "{reply:?}");
+}
+
+#[tokio::test]
+async fn retry_does_not_overwrite_newer_value_and_key_reuse_is_rejected() {
+    let server = serve().await;
+    let (quoted_key, key) = ([("idempotency-key", "\"k-1\"")], [("idempotency-key", "k-1")]);
+    let first = server.put(ITEM_PATH, &quoted_key, "milk").await;
+    assert_eq!(first.status, 204, "{first:?}");
+    let context = [("kinfold-context", first.header("kinfold-context"))];
+    assert_eq!(server.put(ITEM_PATH, &context, "bread").await.status, 204);
+    assert_eq!(server.put(ITEM_PATH, &quoted_key, "milk").await.status, 204);
+    assert_eq!(server.get(ITEM_PATH).await.body, "bread");
+
+    let reused = server.put(ITEM_PATH, &key, "honey").await;
+    let detail = reused.assert_problem(422, "idempotency_key_reused");
+    assert!(detail.contains("new key"), "{detail}");
+    assert_eq!(server.get(ITEM_PATH).await.body, "bread");
+    // Idempotency keys are scoped to one item.
+    assert_eq!(server.put("/v1/tables/raw/items/other", &key, "honey").await.status, 204);
+}

@@ -4,6 +4,7 @@ mod access;
 mod admin;
 mod batches;
 mod copies;
+mod explain;
 mod items;
 mod limits;
 mod lists;
