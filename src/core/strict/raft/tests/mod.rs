@@ -9,4 +9,5 @@ mod planted_bugs;
 mod randomized;
 pub(crate) mod samples;
 mod simulation;
+mod transcripts;
 mod witness;

@@ -11,6 +11,7 @@ use kinfold_causality::id::{ItemKey, NodeId, TableId};
 
 use super::disk::{DiskWrite, SimulatedDisk};
 use super::invariants::InvariantChecker;
+use super::transcripts::Recorder;
 use crate::entry::{self, Change, Command, DedupRecord, Entry, Index, Member, Term};
 use crate::raft::{Action, Message, Raft, Role};
 use crate::request::{StrictRequestId, WriteOutcome};
@@ -110,6 +111,8 @@ pub struct RaftSimulation {
     pub message_count: u64,
     /// True to print every event and action.
     pub is_verbose: bool,
+    /// Records messages and state changes, in transcript tests only.
+    pub recorder: Option<Recorder>,
 }
 
 impl RaftSimulation {
@@ -133,6 +136,7 @@ impl RaftSimulation {
             next_value: 0,
             message_count: 0,
             is_verbose: false,
+            recorder: None,
         };
         for node_index in 0..nodes {
             let is_initial_voter = node_index < voters;
@@ -469,6 +473,9 @@ impl RaftSimulation {
 
     /// Executes a member's Raft actions against the simulated disk and network.
     fn execute_actions(&mut self, node_index: usize, actions: Vec<Action>) {
+        if let (Some(recorder), Some(raft)) = (&mut self.recorder, &self.nodes[node_index].raft) {
+            recorder.record_step(raft, &actions, &self.failed_links);
+        }
         for action in actions {
             self.trace(node_index, &action);
             match action {
