@@ -159,7 +159,7 @@ impl Endpoint {
       "w", "quorum", "timeout_ms",
       {
         "name": "run", "in": "query",
-        "description": "Store them only while the table's `restoring` is this.",
+        "description": "Import only if the table's `restoring` setting has this value.",
         "schema": {"type": "string"}
       },
       {
@@ -319,7 +319,7 @@ async fn read_selected(
     };
     let buckets = BucketFilter::new(width, wanted);
     if !buckets.is_well_formed() {
-        return Err(Problem::bad_request("there are no such buckets"));
+        return Err(Problem::bad_request("invalid bucket selection"));
     }
     read_page(node, table, request, permit, Some(buckets)).await
 }

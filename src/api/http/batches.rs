@@ -71,7 +71,7 @@ impl Endpoint {
             r#"{
   "post": {
     "tags": ["items"], "operationId": "batch",
-    "summary": "Send many requests for items at once",
+    "summary": "Send a batch of item requests",
     "description": [
       "The requests share round trips and commits. A batch is not atomic: each has its own",
       "response. An item may appear only once."
@@ -115,7 +115,7 @@ impl Endpoint {
         "table": {"type": "string"}, "partition_key": {"type": "string"},
         "partition_key_base64": {
           "type": "string", "contentEncoding": "base64",
-          "description": "Instead, when the key is not UTF-8."
+          "description": "The key in base64, when it is not UTF-8."
         },
         "sort_key": {"type": "string"},
         "sort_key_base64": {"like": "partition_key_base64"},
@@ -157,7 +157,7 @@ impl Endpoint {
     "BatchOperation": {
       "like": "BatchGet", "description": "Applies an operation to an item of a data type.",
       "properties": {
-        "body": {"description": "The operation, as its module takes it."},
+        "body": {"description": "The operation, in the module's format."},
         "idempotency_key": {"type": "string", "maxLength": 255},
         "if_match": {"$ref": "BatchIfMatch"}, "if_none_match": {"$ref": "BatchIfNoneMatch"},
         "expires": {

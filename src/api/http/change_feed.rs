@@ -118,7 +118,7 @@ impl Endpoint {
     "responses": {
       "200": {
         "description": [
-          "What changed. As x-ndjson an item a line, and at least every ten seconds a line",
+          "The changes. As x-ndjson: one item per line, and at least every ten seconds a line",
           "`{\"cursor\"}` that covers all above it."
         ],
         "content": {"application/json": "Changes", "application/x-ndjson": {"type": "string"}}

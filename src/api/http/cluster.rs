@@ -84,7 +84,7 @@ impl Endpoint {
               "secrets": {
                 "type": "array", "items": {"type": "string"},
                 "description": [
-                  "Fingerprints of the secrets that it holds, the one that it uses first."
+                  "Fingerprints of the member's secrets, starting with the active one."
                 ]
               }
             }
@@ -363,7 +363,7 @@ impl Endpoint {
     "responses": {
       "202": {
         "description": [
-          "Decided and durable. The others take over its share; it may come back only with an",
+          "The removal is durable. Other nodes take over its partitions; it can rejoin only with an",
           "empty data directory."
         ],
         "content": {
@@ -419,7 +419,7 @@ impl Endpoint {
     "WholeRing": {
       "type": "object",
       "properties": {
-        "node": {"type": "string", "description": "Who answers."},
+        "node": {"type": "string", "description": "The responding node."},
         "cluster": {"type": "string", "description": "The id of the cluster."},
         "layout": {
           "type": "integer", "description": "The version of the layout that reads use."
@@ -427,8 +427,8 @@ impl Endpoint {
         "partitions": {
           "type": "integer",
           "description": [
-            "A power of two. An item's partition is as many of the first bits of the MD5 of",
-            "its table's name, a zero byte and its partition key as it takes to count them."
+            "A power of two. An item's partition is the first log2(partitions) bits of the MD5 of",
+            "its table's name, a zero byte and its partition key."
           ]
         },
         "nodes": {

@@ -140,7 +140,7 @@ impl Endpoint {
     "tags": ["node"], "operationId": "getConsoleFile", "summary": "A file of the console",
     "responses": {
       "200": {
-        "description": "Its bytes.",
+        "description": "The file's contents.",
         "content": {
           "text/javascript": {"type": "string"}, "text/css": {"type": "string"},
           "image/svg+xml": {"type": "string"}

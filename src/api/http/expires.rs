@@ -41,7 +41,7 @@ pub fn parse(text: &str, now_us: u64) -> Result<u64, Problem> {
             .ok_or_else(|| invalid("which is neither a duration nor a time"))?,
     };
     match expires_at_us.checked_sub(now_us) {
-        None | Some(0) => Err(invalid("which has passed")),
+        None | Some(0) => Err(invalid("which is in the past")),
         Some(ttl_us) if ttl_us / 1_000 > MAX_TTL_MS => {
             Err(invalid("more than a hundred years ahead"))
         }

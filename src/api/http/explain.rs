@@ -136,7 +136,7 @@ fn summarize(explanation: &Explanation, reason: Option<&str>, names: &NodeNames)
     });
     let reason_suffix = reason.map_or_else(String::new, |reason| format!(": {reason}"));
     match outcome(explanation) {
-        "refused" => format!("{replica_summary} responded, too few{reason_suffix}."),
+        "refused" => format!("{replica_summary} responded, too few for a quorum{reason_suffix}."),
         "absent" => {
             format!("{replica_summary} responded, and none of them has a record of the item.")
         }
@@ -146,17 +146,14 @@ fn summarize(explanation: &Explanation, reason: Option<&str>, names: &NodeNames)
             )
         }
         "deleted" if explanation.set.is_empty() => {
-            format!(
-                "{replica_summary} responded; the item is gone: it was deleted, or it has \
-                 expired."
-            )
+            format!("{replica_summary} responded; the item was deleted or has expired.")
         }
         "deleted" => {
-            format!("{replica_summary} responded; the item was deleted, {siblings} of it are left.")
+            format!("{replica_summary} responded; the item was deleted, with {siblings} remaining.")
         }
         "siblings" => {
             format!(
-                "{replica_summary} responded; the client gets {siblings}, as {module} folds \
+                "{replica_summary} responded; the client gets {siblings}, as {module} merges \
                  them{reason_suffix}."
             )
         }
@@ -164,7 +161,7 @@ fn summarize(explanation: &Explanation, reason: Option<&str>, names: &NodeNames)
             format!("{replica_summary} responded; {module} merged {siblings} into one value{cost}.")
         }
         "rendered" => {
-            format!("{replica_summary} responded; {module} rendered the one state{cost}.")
+            format!("{replica_summary} responded; {module} rendered the single state{cost}.")
         }
         "value" if explanation.set.len() > 1 => {
             format!(

@@ -40,7 +40,7 @@ impl Endpoint {
   "get": {
     "tags": ["node"], "operationId": "getHealth", "summary": "Liveness check",
     "responses": {
-      "200": {"description": "It does.", "content": {"text/plain": {"type": "string"}}},
+      "200": {"description": "The node is alive.", "content": {"text/plain": {"type": "string"}}},
       "400": "BadRequest"
     }
   }
@@ -71,7 +71,7 @@ impl Endpoint {
   "get": {
     "tags": ["node"], "operationId": "getReadiness", "summary": "Readiness check",
     "responses": {
-      "200": {"description": "It does.", "content": {"text/plain": {"type": "string"}}},
+      "200": {"description": "The node is ready.", "content": {"text/plain": {"type": "string"}}},
       "400": "BadRequest", "503": "Unavailable"
     }
   }

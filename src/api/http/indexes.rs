@@ -45,14 +45,14 @@ impl Endpoint {
   "get": {
     "tags": ["items"], "operationId": "lookUp", "summary": "Query a secondary index",
     "description": [
-      "In the order of the index's second field, then of their keys. An index across partitions follows",
-      "writes within a second, and with keys_only gives nothing but keys."
+      "Ordered by the index's sort field, then by item key. A global index reflects",
+      "writes within a second, and returns only keys with keys_only."
     ],
     "parameters": [
       "limit", "cursor", "keys_only", "timeout_ms", "background",
       {
         "name": "partition_key", "in": "query", "schema": {"type": "string"},
-        "description": "Needed by an index within partition keys."
+        "description": "Required for a local index."
       },
       {
         "name": "prefix", "in": "query", "schema": {"type": "string"},
@@ -131,7 +131,7 @@ fn find_index(table: &Table, segment: &str) -> Result<SecondaryIndex, Problem> {
         let hint = if index_names.is_empty() {
             "the table has none; define them with the indexes setting of a strict table".to_owned()
         } else {
-            format!("it has {}", index_names.join(", "))
+            format!("available indexes: {}", index_names.join(", "))
         };
         let (table, name) = (&table.name, path::truncate(&name));
         Problem::new(ErrorCode::NoSuchIndex, format_args!("{table} has no index {name:?}; {hint}"))

@@ -132,7 +132,7 @@ impl ErrorCode {
                 (S::FORBIDDEN, "cross_site", "Cross-origin request not allowed")
             }
             ErrorCode::WrongHost => (S::MISDIRECTED_REQUEST, "wrong_host", "Host not allowed"),
-            ErrorCode::NotFound => (S::NOT_FOUND, "not_found", "Nothing is here"),
+            ErrorCode::NotFound => (S::NOT_FOUND, "not_found", "Not found"),
             ErrorCode::NoSuchPath => (S::NOT_FOUND, "no_such_path", "No resource has this path"),
             ErrorCode::NoSuchTable => (S::NOT_FOUND, "no_such_table", "No such table"),
             ErrorCode::NoSuchReconciler => {

@@ -33,8 +33,8 @@ impl Query {
             let (name, value) = (decode_text(name)?, path::decode(value)?.into_owned());
             if !allowed.contains(&name.as_str()) {
                 let allowed = match allowed {
-                    [] => "it takes none".to_owned(),
-                    names => format!("it takes {}", names.join(", ")),
+                    [] => "this endpoint has no parameters".to_owned(),
+                    names => format!("allowed parameters: {}", names.join(", ")),
                 };
                 return Err(Problem::bad_request(format_args!(
                     "the parameter {:?} is not known here; {allowed}",

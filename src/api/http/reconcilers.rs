@@ -339,7 +339,7 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
         ),
         Some(_) => {
             return Err(Problem::bad_request(
-                "the body is {\"digest\": \"sha256:…\"}, or {} for the version before",
+                "the body is {\"digest\": \"sha256:…\"}, or {} for the previous version",
             ));
         }
     };

@@ -93,7 +93,7 @@ impl Endpoint {
     "responses": {
       "200": {
         "description": [
-          "A page. As x-ndjson all items, one a line, and after each page a line",
+          "A page. As x-ndjson: all items, one per line, and after each page a line",
           "`{\"cursor\"}` that covers all above it."
         ],
         "content": {"application/json": "ItemPage", "application/x-ndjson": {"type": "string"}}
@@ -123,14 +123,14 @@ impl Endpoint {
         "partition_key": {"type": "string"},
         "partition_key_base64": {
           "type": "string", "contentEncoding": "base64",
-          "description": "Instead, when the key is not UTF-8."
+          "description": "The key in base64, when it is not UTF-8."
         },
         "sort_key": {"type": "string"},
         "sort_key_base64": {"like": "partition_key_base64"},
         "value": {"description": "The JSON itself when the content type is JSON, else text."},
         "value_base64": {
           "type": "string", "contentEncoding": "base64",
-          "description": "Instead, when the bytes are neither."
+          "description": "The value in base64, when it is neither JSON nor text."
         },
         "content_type": {"type": "string"},
         "conflict": {
@@ -141,14 +141,14 @@ impl Endpoint {
         },
         "reason": {"type": "string", "description": "Why the reconciler did not merge them."},
         "context": {"type": "string"}, "etag": {"type": "string"},
-        "siblings": {"type": "integer", "description": "How many went into the value."},
+        "siblings": {"type": "integer", "description": "The number of siblings merged into the value."},
         "version": {"type": "integer", "description": "Of an item in a strict table."},
         "written_at": {"type": "string", "format": "date-time"},
         "expires": {
           "type": "string", "format": "date-time", "description": "The expiry time, if any."
         }
       },
-      "description": "All but the keys of an index across partitions have context and etag."
+      "description": "Has context and etag, except in keys-only results of a global index."
     }
   }
 }"#,

@@ -134,7 +134,7 @@ impl Endpoint {
   },
   "patch": {
     "like": "put", "operationId": "patchTable", "summary": "Change some settings of a table",
-    "description": "Changes the settings that it names. `null` is a setting's default.",
+    "description": "Changes only the given settings. `null` resets a setting to its default.",
     "responses": {"201": null, "404": "`no_such_table`"}
   },
   "delete": {
@@ -142,7 +142,7 @@ impl Endpoint {
     "parameters": [
       {
         "name": "confirm", "in": "query", "required": true,
-        "description": "The table's name again.", "schema": {"type": "string"}
+        "description": "The table's name, as confirmation.", "schema": {"type": "string"}
       },
       "change_timeout_ms"
     ],

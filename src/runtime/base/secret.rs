@@ -68,7 +68,7 @@ const MOUNTED_FILE_ADVICE: &str = "; or mount it with mode 0440 and the group of
 fn permission_advice(reason: &io::Error) -> &'static str {
     match reason.kind() {
         io::ErrorKind::PermissionDenied => {
-            "; it has to belong to the user that runs this, or to its group with mode 0440"
+            "; the file must belong to the user of this process, or to its group with mode 0440"
         }
         _ => "",
     }

@@ -33,7 +33,7 @@ pub fn describe_catalog_change(catalog: &Catalog, change: &CatalogChange) -> Str
             format!("reconciler {name}: added {}, beside the current one", module.digest)
         }
         CatalogChange::RollBack { name, digest } => {
-            let to = digest.map_or_else(|| "the version before".to_owned(), |to| to.to_string());
+            let to = digest.map_or_else(|| "the previous version".to_owned(), |to| to.to_string());
             format!("reconciler {name}: rolled back to {to}")
         }
         CatalogChange::DeleteReconciler { name } => format!("reconciler {name}: deleted"),

@@ -441,7 +441,7 @@ impl Node {
                     let node = self.to_arc();
                     self.runtime.spawn_blocking(move || {
                         let bytes = node.services.modules.bytes(digest).unwrap_or_else(|error| {
-                            tracing::warn!(%digest, %error, "a module cannot be read");
+                            tracing::warn!(%digest, %error, "failed to read a module");
                             None
                         });
                         let message = Message::FetchModuleResponse { digest, bytes };

@@ -139,7 +139,7 @@ impl Node {
         match rendered.await {
             Ok(Response::Value(value)) => Ok(value),
             Ok(Response::Siblings { reason, .. }) => Err(reason.unwrap_or_default()),
-            Ok(_) => Err("it shows nothing".to_owned()),
+            Ok(_) => Err("the module rendered no value".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }

@@ -144,7 +144,7 @@ impl NameRecord {
             _ => None,
         };
         Ok(NameRecord {
-            incarnation: incarnation.ok_or_else(|| unreadable("it has no number".to_owned()))?,
+            incarnation: incarnation.ok_or_else(|| unreadable("missing incarnation".to_owned()))?,
             definition,
         })
     }

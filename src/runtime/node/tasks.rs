@@ -146,7 +146,7 @@ async fn run_ticker(node: Weak<Node>, on_join: Arc<Mutex<impl Fn(ClusterId)>>) {
         if !has_reported_join {
             let cluster = node.machine.lock().membership().cluster();
             if let Some(cluster) = cluster {
-                tracing::info!(node = %node.name, %cluster, "in a cluster");
+                tracing::info!(node = %node.name, %cluster, "node is a cluster member");
                 lock(&on_join)(cluster);
                 has_reported_join = true;
             }

@@ -241,7 +241,7 @@ impl Node {
     /// Returns a module's bytes, or `None` if it is missing or unreadable on this node.
     pub fn module_bytes(&self, digest: Digest) -> Option<Bytes> {
         self.services.modules.bytes(digest).unwrap_or_else(|error| {
-            tracing::warn!(%digest, %error, "a module cannot be read");
+            tracing::warn!(%digest, %error, "failed to read a module");
             None
         })
     }

@@ -95,7 +95,9 @@ pub fn fold(
     match sandbox.fold(loaded, &call_context(&item), &siblings)? {
         MergeOutcome::Merged(value) => Ok(Some(value)),
         MergeOutcome::Deleted => Ok(None),
-        MergeOutcome::Unresolved => Err(CallError::Rejected("it declines to decide".to_owned())),
+        MergeOutcome::Unresolved => {
+            Err(CallError::Rejected("the module declines to merge".to_owned()))
+        }
     }
 }
 

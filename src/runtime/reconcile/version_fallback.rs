@@ -132,7 +132,7 @@ fn failure_reason(reply: &ModuleResponse) -> Option<&str> {
         ModuleResponse::Rejected(reason)
         | ModuleResponse::Failed(reason)
         | ModuleResponse::Quarantined(reason) => Some(reason),
-        ModuleResponse::Unresolved => Some("it declines to decide"),
+        ModuleResponse::Unresolved => Some("the module declines to merge"),
         ModuleResponse::Done { .. }
         | ModuleResponse::BadOperation { .. }
         | ModuleResponse::Missing

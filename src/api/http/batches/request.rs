@@ -197,7 +197,7 @@ impl<'a> BatchBody<'a> {
     pub fn parse(body: &'a str) -> Result<Self, Problem> {
         let requests: BatchBody<'a> = serde_json::from_str(body).map_err(invalid_body)?;
         if requests.requests.0.is_empty() {
-            return Err(invalid_body("there is no request"));
+            return Err(invalid_body("the list of requests is empty"));
         }
         Ok(requests)
     }

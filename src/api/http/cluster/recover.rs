@@ -29,15 +29,15 @@ impl Endpoint {
       {
         "name": "lost", "in": "query", "required": true, "schema": {"type": "string"},
         "description": [
-          "Their names or ids, with commas. They must be off, and stay so; all other members must be up."
+          "Comma-separated names or ids. These nodes must stay stopped; all other members must be up."
         ]
       }
     ],
     "responses": {
       "200": {
         "description": [
-          "Decided and durable: the lost nodes are removed, and strict tables continue with what the others",
-          "have."
+          "The lost nodes are durably removed, and strict tables continue from the surviving",
+          "replicas."
         ],
         "content": {
           "application/json": {
@@ -46,7 +46,7 @@ impl Endpoint {
               "lost": {"type": "array", "items": {"type": "string"}},
               "partitions": {
                 "type": "array", "items": {"type": "integer"},
-                "description": "Those of strict tables that may lack their last writes."
+                "description": "Partitions of strict tables that may have lost their latest writes."
               },
               "says": {"type": "string", "description": "A human-readable summary."}
             },

@@ -25,21 +25,21 @@ impl Endpoint {
     "description": [
       "Merges the table's stored sibling sets with the candidate and with the current module,",
       "and reports what clients would get of each. For data types every stored state is tested.",
-      "The candidate is named, or is the body itself, which is not stored. One runs on",
-      "a node at a time."
+      "Name the candidate, or send it as the body, which is not stored. A node executes",
+      "one dry run at a time."
     ],
     "parameters": [
       {
         "name": "limit", "in": "query",
         "description": [
-          "How many items are tried at most. For a body that is a module; else it is in the",
+          "Maximum number of items to test, if the body is a module; otherwise set it in the",
           "body."
         ],
         "schema": {"type": "integer", "minimum": 1, "maximum": 100000, "default": 1000}
       },
       {
         "name": "examples", "in": "query",
-        "description": "How many examples of each kind are wanted at most, likewise.",
+        "description": "Maximum number of examples of each kind, if the body is a module.",
         "schema": {"type": "integer", "minimum": 1, "maximum": 1000, "default": 10}
       }
     ],
@@ -104,7 +104,7 @@ impl Endpoint {
         },
         "limit": {"type": "integer"},
         "complete": {
-          "type": "boolean", "description": "Whether everything that is stored was tried."
+          "type": "boolean", "description": "Whether all stored items were tested."
         },
         "stopped": {"enum": ["limit", "time", null]},
         "partitions": {
@@ -126,28 +126,28 @@ impl Endpoint {
         },
         "items": {"type": "integer", "description": "Items scanned."},
         "sibling_sets": {
-          "type": "integer", "description": "Items with several siblings, tried."
+          "type": "integer", "description": "Tested items with several siblings."
         },
         "states": {
           "type": "integer",
-          "description": "Items with one state, tried: where a data type is on either side."
+          "description": "Tested items with a single state, if either module is a data type."
         },
         "deleted": {"type": "integer", "description": "Of those, tombstones only."},
         "same": {"type": "integer"}, "different": {"type": "integer"},
         "newly_folded": {
           "type": "integer",
-          "description": "Of the different ones, those that clients get as siblings now."
+          "description": "Items with a different result that are currently returned as siblings."
         },
         "failed": {"type": "integer"}, "unresolved": {"type": "integer"},
         "unreadable": {
           "type": "integer",
-          "description": "Single states that the candidate cannot render or fold."
+          "description": "Single states that the candidate cannot render or merge."
         },
         "lost": {
           "type": "integer",
           "description": [
-            "Of the failed, unresolved and unreadable ones, those of which clients get a value",
-            "now."
+            "Failed, unresolved and unreadable items for which reads currently return",
+            "a value."
           ]
         },
         "present_failed": {"type": "integer"},
@@ -188,7 +188,7 @@ impl Endpoint {
         "unresolved_examples": {"type": "array", "items": {"$ref": "DryRunExample"}},
         "unreadable_examples": {"type": "array", "items": {"$ref": "DryRunExample"}},
         "printed": {
-          "type": "array", "description": "What the candidate printed, by item.",
+          "type": "array", "description": "The candidate's debug output, by item.",
           "items": {
             "type": "object",
             "properties": {
@@ -205,7 +205,7 @@ impl Endpoint {
       "properties": {
         "verdict": {"type": "string"}, "key": {"type": "string"},
         "sort_key": {"type": "string"},
-        "path": {"type": "string", "description": "The item's path, which names it exactly."},
+        "path": {"type": "string", "description": "The item's unique path."},
         "replica": {"type": "string"}, "sibling_count": {"type": "integer"},
         "siblings": {"type": "array", "items": {"type": "object"}},
         "present": {

@@ -59,9 +59,9 @@ impl Endpoint {
   "put": {
     "tags": ["items"], "operationId": "putItem", "summary": "Write an item",
     "description": [
-      "Supersedes what Kinfold-Context covers; without one it supersedes nothing. In strict",
-      "tables it replaces whatever is there, if the conditions hold. In a table of `text` or",
-      "`list` it makes the changes that lead from the version of Kinfold-Context to this value."
+      "Supersedes the siblings that Kinfold-Context covers, or none without it. In strict",
+      "tables it replaces the current value, if the conditions hold. In a table of `text` or",
+      "`list` it applies the difference between the version of Kinfold-Context and this value."
     ],
     "parameters": [
       "r", "w", "quorum", "timeout_ms", "expires", "Kinfold-Context", "If-Match",
@@ -69,7 +69,7 @@ impl Endpoint {
     ],
     "requestBody": {
       "description": [
-        "The value, as it is. It is kept with the Content-Type that the caller names."
+        "The raw value, stored with the request's Content-Type."
       ],
       "content": {
         "application/octet-stream": {"type": "string", "format": "binary"},
@@ -78,7 +78,7 @@ impl Endpoint {
     },
     "responses": {
       "200": {
-        "description": "Prefer: return=representation: what a GET gives.",
+        "description": "With Prefer: return=representation, the same body as a GET.",
         "headers": [
           "Kinfold-Context", "ETag", "Kinfold-Siblings", "Kinfold-Reconciler", "Kinfold-Expires"
         ],
@@ -108,7 +108,7 @@ impl Endpoint {
   "delete": {
     "tags": ["items"], "operationId": "deleteItem", "summary": "Delete an item",
     "description": [
-      "With Kinfold-Context deletes what it covers; without one, what a quorum read sees."
+      "Deletes the siblings that Kinfold-Context covers, or without it those found by a quorum read."
     ],
     "parameters": [
       "r", "w", "quorum", "timeout_ms", "Kinfold-Context", "If-Match", "Idempotency-Key",
@@ -158,7 +158,7 @@ impl Endpoint {
       "properties": {
         "table": {"type": "string"},
         "status": {
-          "type": "integer", "description": "What a plain GET returns: 200, 300, 404 or 503."
+          "type": "integer", "description": "The status of a plain GET: 200, 300, 404 or 503."
         },
         "code": {
           "type": ["string", "null"],
@@ -189,7 +189,7 @@ impl Endpoint {
             "type": "object",
             "properties": {
               "dot": {"type": "string"},
-              "node": {"type": "string", "description": "Through which node it was written."},
+              "node": {"type": "string", "description": "The node that coordinated the write."},
               "written_at": {"type": "string", "format": "date-time"},
               "size_bytes": {"type": "integer"}, "content_type": {"type": "string"},
               "deleted": {"type": "boolean"},
@@ -209,7 +209,7 @@ impl Endpoint {
               "saw": {"enum": ["state", "nothing", "failed", "silent"]},
               "state": {
                 "type": ["string", "null"],
-                "description": "The hash of the state that it holds."
+                "description": "The hash of the replica's state."
               },
               "siblings": {"type": ["array", "null"], "items": {"type": "string"}}
             }
@@ -270,13 +270,13 @@ impl Endpoint {
     "requestBody": {
       "required": true,
       "description": [
-        "An operation of the table's data type. Those of the built-in ones are JSON objects."
+        "An operation of the table's data type: a JSON object for built-in types."
       ],
       "content": {"application/json": {}, "*/*": {"type": "string", "format": "binary"}}
     },
     "responses": {
       "200": {
-        "description": "The new view, as the data type shows it: JSON with the built-in ones.",
+        "description": "The new rendered view: JSON for built-in types.",
         "headers": [
           "Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Siblings", "Kinfold-Reconciler",
           "Kinfold-Expires"
@@ -284,7 +284,7 @@ impl Endpoint {
         "content": {"application/json": {}, "*/*": {"type": "string", "format": "binary"}}
       },
       "204": {
-        "description": "Done, for a client that may not read, or prefers return=minimal.",
+        "description": "Applied. The client lacks read permission, or prefers return=minimal.",
         "headers": ["Kinfold-Context"]
       },
       "400": "`bad_operation` with the module's reason, `bad_request`, `invalid_quorum`",

@@ -107,7 +107,7 @@ impl Endpoint {
     },
     "responses": {
       "200": {
-        "description": "These bytes are current already.",
+        "description": "This module is already the current version.",
         "content": {"application/json": "Upload"}
       },
       "201": {
@@ -127,7 +127,7 @@ impl Endpoint {
     "parameters": [
       {
         "name": "confirm", "in": "query", "required": true,
-        "description": "The reconciler's name again.", "schema": {"type": "string"}
+        "description": "The reconciler's name, as confirmation.", "schema": {"type": "string"}
       },
       "change_timeout_ms"
     ],
@@ -148,7 +148,7 @@ impl Endpoint {
           "type": "boolean", "description": "Whether it is for strict tables only."
         },
         "editable": {
-          "type": "boolean", "description": "Whether it takes a PUT of a changed view."
+          "type": "boolean", "description": "Whether the module accepts a PUT of an edited view."
         },
         "eager": {"type": "boolean"}, "summary": {"type": "string"},
         "version": {"type": "string"}, "built_in": {"type": "boolean"},
@@ -157,7 +157,7 @@ impl Endpoint {
         "tables": {"type": "array", "items": {"type": "string"}}, "health": {"$ref": "Health"},
         "previous": {
           "anyOf": [{"$ref": "Digest"}, {"type": "null"}],
-          "description": "What a rollback without a digest goes back to."
+          "description": "The version that a rollback without a digest restores."
         },
         "history": {
           "type": "array", "description": "The last 64 changes, oldest first.",
@@ -185,7 +185,7 @@ impl Endpoint {
         "uploaded_on": {"type": ["string", "null"], "description": "The node that accepted the change."},
         "pinned_by": {
           "type": "array", "items": {"type": "string"},
-          "description": "Tables whose reconciler_digest it is."
+          "description": "Tables that pin this version with reconciler_digest."
         }
       }
     },
@@ -200,13 +200,13 @@ impl Endpoint {
         },
         "failing_items": {
           "type": "integer",
-          "description": "Items that wait because their siblings make it fail."
+          "description": "Items quarantined because the module fails on their siblings."
         },
         "regressed_items": {
           "type": "integer",
           "description": [
-            "Items that it does not take, and another version of it does: the change is at",
-            "fault."
+            "Items that this module version fails on but another accepts, which indicates a",
+            "regression."
           ]
         },
         "quarantined_since": {"type": ["string", "null"], "format": "date-time"},
@@ -258,7 +258,7 @@ impl Endpoint {
         "application/json": {
           "type": "object", "properties": {"digest": {"$ref": "Digest"}},
           "additionalProperties": false,
-          "description": "Without a digest: what was current before."
+          "description": "Without a digest, restores the previous version."
         }
       }
     },
@@ -288,8 +288,8 @@ impl Endpoint {
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_reconciler`",
       "409": [
-        "`no_earlier_version`; `needs_confirm`: clients would not get what they get now of",
-        "some item"
+        "`no_earlier_version`; `needs_confirm`: the change would alter the read result of",
+        "an item"
       ],
       "503": "Unavailable", "504": "MaybeStored"
     },

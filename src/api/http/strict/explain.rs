@@ -104,22 +104,22 @@ fn summarize(
 ) -> String {
     let node_list = nodes.join(", ");
     if item.is_none() && rejection["code"] != "not_found" {
-        let reason = rejection["detail"].as_str().unwrap_or("nobody says why");
-        return format!("The item is on {node_list}, of which a majority decides: {reason}.");
+        let reason = rejection["detail"].as_str().unwrap_or("unknown reason");
+        return format!("The item is replicated on {node_list}. The read failed: {reason}.");
     }
     let leader_text = match leader {
-        Some(leader) => format!("{leader} leads them, and a majority has confirmed that"),
-        None => "their leader has answered, and a majority has confirmed that it leads".to_owned(),
+        Some(leader) => format!("The leader is {leader}, confirmed by a majority"),
+        None => "The leader responded, confirmed by a majority".to_owned(),
     };
     let item_text = match item {
-        None => "there is no such item".to_owned(),
+        None => "The item does not exist".to_owned(),
         Some(item) => {
             let expiry = item.expires_at_us.and_then(format_expiry);
             let expiry =
-                expiry.map_or_else(String::new, |expiry| format!(", and expires at {expiry}"));
+                expiry.map_or_else(String::new, |expiry| format!(" and expires at {expiry}"));
             let written_at = rfc3339(item.written_us);
-            format!("it has version {}, was written at {written_at}{expiry}", item.version.0)
+            format!("Item version {} was written at {written_at}{expiry}", item.version.0)
         }
     };
-    format!("The item is on {node_list}. {leader_text}: {item_text}.")
+    format!("The item is replicated on {node_list}. {leader_text}. {item_text}.")
 }

@@ -54,7 +54,7 @@ pub enum RowDecodeError {
     #[error("a newer kinfold wrote it (format version {0}); start that release on this node")]
     NewerFormat(u8),
     /// No release uses this version byte.
-    #[error("there is no row format {0}")]
+    #[error("unknown row format {0}")]
     UnknownVersion(u8),
     /// The row is corrupt or belongs to another key.
     #[error("checksum {found:08x} should be {expected:08x}")]
@@ -66,7 +66,7 @@ pub enum RowDecodeError {
     #[error("{0} bytes follow the row")]
     TrailingBytes(usize),
     /// The store's index has the row, but its table does not.
-    #[error("its row is gone from the table")]
+    #[error("the row is in the index but missing from the table")]
     MissingRow,
     /// The checksum matches, but the sibling set violates its invariants.
     #[error("the sibling set is not well formed")]

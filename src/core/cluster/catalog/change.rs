@@ -169,7 +169,7 @@ impl CatalogChange {
                 Some((format!("the setting {setting:?}").into(), min_version))
             }
             CatalogChange::SetKey { .. } => {
-                Some(("what keys need".into(), keys::KEYS_FORMAT_VERSION))
+                Some(("access key support".into(), keys::KEYS_FORMAT_VERSION))
             }
             CatalogChange::SetReconciler { module, .. }
             | CatalogChange::AddModule { module, .. } => {

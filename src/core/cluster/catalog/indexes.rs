@@ -90,7 +90,7 @@ impl IndexDefinition {
             },
         };
         let within = within.as_bool().or(within.is_null().then_some(false));
-        let is_local = within.ok_or("within is true or false")?;
+        let is_local = within.ok_or("within must be true or false")?;
         let keys = keys.as_array().map_or(std::slice::from_ref(keys), Vec::as_slice);
         match keys {
             [first, rest @ ..] if rest.len() <= 1 => Ok(IndexDefinition {

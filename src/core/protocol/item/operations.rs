@@ -75,7 +75,7 @@ impl ItemCoordinator {
         let Some(module) = pending.table.module.clone() else {
             let definition = &pending.table.definition;
             let name = definition.reconciler.as_deref().unwrap_or("none");
-            let rejection = Rejection::NotReady(format!("its reconciler {name} is not here yet"));
+            let rejection = Rejection::NotReady(format!("reconciler {name} is not loaded yet"));
             return self.reject(io, id, rejection);
         };
         let (ItemOperation::ApplyOperation { operation: body }

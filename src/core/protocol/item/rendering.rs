@@ -224,7 +224,7 @@ pub(crate) fn merged_response(
                 written_at_us: Some(set.newest_us()),
             });
         }
-        ModuleResponse::Unresolved => "the reconciler declines to decide".to_owned(),
+        ModuleResponse::Unresolved => "the reconciler declines to merge the siblings".to_owned(),
         ModuleResponse::Missing => {
             "the reconciler's module has not arrived on this node yet".to_owned()
         }

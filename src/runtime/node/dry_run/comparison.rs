@@ -260,7 +260,7 @@ fn to_read_result(siblings: &[ModuleSibling], reply: ModuleResponse) -> ReadResu
         | ModuleResponse::Rejected(reason)
         | ModuleResponse::BadOperation { reason, .. }
         | ModuleResponse::Quarantined(reason) => ReadResult::Failed(reason),
-        ModuleResponse::Missing => ReadResult::Failed("the module is not here".to_owned()),
+        ModuleResponse::Missing => ReadResult::Failed("the module is not on this node".to_owned()),
         ModuleResponse::Overloaded => {
             ReadResult::Failed("too many instances run at once".to_owned())
         }

@@ -88,7 +88,7 @@ impl Node {
             let incomplete: Vec<Partition> = incomplete.map(|(group, _)| group).collect();
             if !incomplete.is_empty() {
                 self.backfill_index(table, index, incomplete).await?;
-                tracing::info!(table = %table.name, index = %index.name, "an index is complete");
+                tracing::info!(table = %table.name, index = %index.name, "index backfill finished");
             }
         }
         self.delete_dropped_derived_rows(table, &derivation).await

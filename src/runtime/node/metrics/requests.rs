@@ -74,7 +74,7 @@ impl RequestMetrics {
     /// Registers the request metrics, initially without any series.
     pub(super) fn new(registry: &mut Registry) -> Self {
         let totals = LabelledMetric::default();
-        registry.register("requests", "HTTP requests answered", totals.clone());
+        registry.register("requests", "HTTP requests served", totals.clone());
         let seconds =
             LabelledMetric::<KindLabels, Histogram>::new_with_constructor(super::latency_histogram);
         registry.register("request_seconds", "HTTP request latency", seconds.clone());

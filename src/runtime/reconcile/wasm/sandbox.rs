@@ -407,7 +407,7 @@ impl Sandbox {
         {
             (Some(basis), _) => {
                 let edits_unsupported =
-                    || CallError::Rejected("this module takes no edits".to_owned());
+                    || CallError::Rejected("this module does not support edits".to_owned());
                 let index = exports.edit.ok_or_else(edits_unsupported)?;
                 let change = abi::ClientEdit::new(body, basis);
                 let params: abi::EditParams<'_> = (item, state, change, dot, written_at);

@@ -398,7 +398,7 @@ fn check_state_round_trips(
         {
             Ok(())
         }
-        _ => Err(CallError::Rejected("another version left this state".to_owned())),
+        _ => Err(CallError::Rejected("state written by another module version".to_owned())),
     }
 }
 

@@ -45,7 +45,7 @@ impl Endpoint {
   "post": {
     "tags": ["access"], "operationId": "makeKey", "summary": "Create an access key",
     "description": [
-      "Responds once every live member knows it, or after 2 s with the names of the others."
+      "Responds once every live member has the key, or after 2 s, listing those that do not."
     ],
     "requestBody": {"required": true, "content": {"application/json": "NewKey"}},
     "responses": {
@@ -158,7 +158,7 @@ impl Endpoint {
     "summary": "Permanently revoke a key and the keys that it created",
     "responses": {
       "200": {
-        "description": "Revoked: a majority of the nodes has it on disk.",
+        "description": "Revoked, and durable on a majority of the nodes.",
         "content": {
           "application/json": {
             "type": "object",
@@ -232,7 +232,7 @@ impl Endpoint {
         "name": {"type": "string"}, "allow": {"type": "array", "items": {"type": "string"}},
         "expires": {"type": ["string", "null"], "format": "date-time"},
         "limits": {"$ref": "Limits"},
-        "signing": {"type": "object", "description": "As `hashes=true` gives it."},
+        "signing": {"type": "object", "description": "As returned by `hashes=true`."},
         "hash": {
           "type": "string",
           "description": "SHA-256 of the secret, in base64; only with `hashes=true`."
