@@ -1,4 +1,4 @@
-//! Checks that the table settings documented in `docs/config.md` match [`CLUSTER_CONFIG`].
+//! Checks that the table settings documented in `docs/config.md` match [`SETTINGS`].
 
 use std::fs;
 use std::path::Path;

@@ -427,7 +427,7 @@ impl Raft {
         };
         if follower.detect_lost_entries(match_index, rejected_index.is_some(), self.now_ms) {
             // The follower lost acknowledged entries, so probe its log again as after an election.
-            *follower = FollowerProgress::incoming_value(from, last, self.now_ms);
+            *follower = FollowerProgress::new(from, last, self.now_ms);
             return self.unquiesce();
         }
         let may_have_lost_entries = follower.regressed_since_ms.is_some();

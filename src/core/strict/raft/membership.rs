@@ -124,7 +124,7 @@ impl Raft {
             let position = previous.iter().position(|other| other.member == member);
             leader_state.followers.push(match position {
                 Some(position) => previous.swap_remove(position),
-                None => FollowerProgress::incoming_value(member, last, self.now_ms),
+                None => FollowerProgress::new(member, last, self.now_ms),
             });
         }
     }

@@ -26,17 +26,6 @@
 //! | `membership` | membership changes, leadership transfer |
 //! | `tests` | model checking, randomized runs, planted bugs |
 
-//!
-//! | file | what is in it |
-//! | --- | --- |
-//! | `log.rs` | the newest part of the log, in memory |
-//! | `election.rs` | who leads: time, votes, nodes that seem down, handing over |
-//! | `following.rs` | what a member makes of its leader's messages |
-//! | `leading.rs` | how a leader brings its log to the others, commits, and falls quiet |
-//! | `progress.rs` | what a leader knows of each other member; majorities |
-//! | `members.rs` | how a group changes its members |
-//! | `tests/` | a model that tries every order of events, random runs, and broken variants |
-
 mod election;
 mod follower;
 mod leader;

@@ -55,7 +55,7 @@ pub struct FollowerProgress {
 
 impl FollowerProgress {
     /// Creates the progress of a follower whose log is unknown. `last` is the leader's last index.
-    pub fn incoming_value(member: Member, last: Index, now_ms: u64) -> Self {
+    pub fn new(member: Member, last: Index, now_ms: u64) -> Self {
         FollowerProgress {
             member,
             match_index: 0,
