@@ -94,7 +94,7 @@ const CRATE_NAMES: &[&str] = &[
     "transport",
 ];
 
-/// Rewrites filter targets such as `kinfold_node` to the real crate name, `kinfold_node`.
+/// Rewrites filter targets such as `kinfold::node` to the real crate name, `kinfold_node`.
 fn expand_crate_targets(filter: &str) -> String {
     CRATE_NAMES.iter().fold(filter.to_owned(), |filter, crate_name| {
         filter.replace(&format!("kinfold::{crate_name}"), &format!("kinfold_{crate_name}"))
@@ -245,7 +245,7 @@ mod tests {
     fn bare_word_is_parsed_as_log_level() {
         for (filter, expected) in [
             ("info", "info"),
-            ("WARN, kinfold_node=debug", "WARN,kinfold_node=debug"),
+            ("WARN, kinfold::node=debug", "WARN,kinfold::node=debug"),
             ("warning", "warn"),
             ("info,kinfold", "info,kinfold"),
             ("warn,[span{a=1,b}]=debug", "warn,[span{a=1,b}]=debug"),
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn filter_rewrites_only_crate_targets() {
-        let filter = expand_crate_targets("warn,kinfold_node=debug,kinfold::cli=info");
+        let filter = expand_crate_targets("warn,kinfold::node=debug,kinfold::cli=info");
         assert_eq!(filter, "warn,kinfold_node=debug,kinfold::cli=info");
     }
 
