@@ -67,7 +67,7 @@ pub enum IndexError {
     InvalidPointer { value: Value },
     #[error("{key:?} is unknown; an index has keys and within")]
     UnknownKey { key: String },
-    #[error("within is true or false")]
+    #[error("within must be true or false")]
     InvalidWithin,
     #[error("an index has one lookup key and an optional sort key")]
     WrongKeyCount,
