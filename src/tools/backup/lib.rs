@@ -115,7 +115,7 @@ pub enum BackupError {
     /// The table was copied, but the switchover to the new table failed.
     #[error(
         "{source}; {}",
-        if accepts_writes {
+        if *accepts_writes {
             format!("{table} still accepts writes; rerun the command to resume")
         } else {
             format!(
