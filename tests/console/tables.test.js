@@ -47,8 +47,8 @@ test('the table list shows the type, reconciler and indexes of each table', asyn
   const { page, check } = await open(browser, a, '#/tables');
   await page.getByRole('table', { name: 'Tables' }).waitFor();
   const expected = {
-    raw: ['eventual', 'none', 'N=3 R=2 W=2', '–', '–'],
-    baskets: ['eventual', 'cart-union', 'N=3 R=2 W=2', '–', 'change feed 1h'],
+    raw: ['eventual', 'none', 'N=3 R=quorum W=quorum', '–', '–'],
+    baskets: ['eventual', 'cart-union', 'N=3 R=quorum W=quorum', '–', 'change feed 1h'],
     stock: ['strict', 'counter', 'Raft', '–', '–'],
     users: ['strict', 'none', 'Raft', 'by_city, by_email', '–'],
   };
