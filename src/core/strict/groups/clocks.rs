@@ -14,7 +14,7 @@ use kinfold_causality::time::Now;
 
 /// Estimates the cluster time from the clock readings of all nodes.
 #[derive(Debug, Default)]
-pub(super) struct ClusterClock {
+pub(crate) struct ClusterClock {
     /// The latest offset of each node's wall clock from the local monotonic clock, in microseconds.
     offsets_us: BTreeMap<NodeId, u64>,
     median_offset_us: u64,

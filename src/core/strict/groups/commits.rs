@@ -22,7 +22,7 @@ const COMMIT_RETRY_DELAY_MS: u64 = 1_000;
 
 /// A member's store commits that are in flight or awaiting a retry.
 #[derive(Debug, Default)]
-pub(super) struct CommitPipeline {
+pub(crate) struct CommitPipeline {
     /// The sequence number of the most recent commit.
     last_sequence: u64,
     in_flight: usize,

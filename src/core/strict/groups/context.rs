@@ -11,16 +11,16 @@ use kinfold_causality::pending::PendingMap;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 
-use super::bootstrap::{self, BootstrapDecision};
-use super::drop_table::PurgeScheduler;
-use super::expiry::ExpirySweep;
-use super::intents::InternalRequest;
+use super::features::drop_table::PurgeScheduler;
+use super::features::expiry::ExpirySweep;
+use super::features::intents::InternalRequest;
+use super::membership::bootstrap::{self, BootstrapDecision};
+use super::membership::snapshot::MAX_CONCURRENT_SNAPSHOTS;
 use super::messages::SnapshotMessage;
-use super::operations::LoadedRequest;
-use super::read_index::{ReadIndexBatcher, TermChangeCounter};
-use super::response_queue::ReadRound;
-use super::router::RequestOrigin;
-use super::snapshot::MAX_CONCURRENT_SNAPSHOTS;
+use super::requests::operations::LoadedRequest;
+use super::requests::read_index::{ReadIndexBatcher, TermChangeCounter};
+use super::requests::response_queue::ReadRound;
+use super::requests::router::RequestOrigin;
 use super::{ControlMessage, Effect, ForwardedRequest, MemberReply, Message};
 use crate::derived::Derivation;
 use crate::entry::{DedupRecord, Index, Member};
@@ -69,7 +69,7 @@ pub(super) fn size_bytes(request: &Request) -> usize {
 
 /// Reserves memory for a forwarded request, and releases it when dropped.
 #[derive(Debug)]
-pub(super) struct MemoryPermit {
+pub(crate) struct MemoryPermit {
     used_bytes: Arc<AtomicUsize>,
     bytes: usize,
 }
@@ -82,14 +82,14 @@ impl Drop for MemoryPermit {
 
 /// The reply address of a request: the sending node, which may be this one, and its RPC id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct RequestSender {
+pub(crate) struct RequestSender {
     pub node: NodeId,
     pub rpc_id: u64,
 }
 
 /// A request that a group member is processing.
 #[derive(Debug)]
-pub(super) struct PendingRequest {
+pub(crate) struct PendingRequest {
     pub sender: RequestSender,
     pub request: Arc<Request>,
     /// The client's deadline, on this node's monotonic clock.
@@ -101,7 +101,7 @@ pub(super) struct PendingRequest {
 /// An outstanding store request, module call or internal request, with the state needed to handle
 /// its result.
 #[derive(Debug)]
-pub(super) enum Job {
+pub(crate) enum Job {
     /// Writes the bootstrap record. The messages are sent once it is durable.
     SaveBootstrap(bootstrap::OutgoingMessages),
     Commit(Partition, Box<PendingCommit>),
@@ -197,7 +197,7 @@ pub(super) enum Job {
 
 /// A store commit, with the ids needed to handle its completion.
 #[derive(Clone, Debug)]
-pub(super) struct PendingCommit {
+pub(crate) struct PendingCommit {
     pub commit: Commit,
     /// The write id to pass to Raft once the commit is durable.
     pub raft_write_id: Option<u64>,
@@ -205,7 +205,7 @@ pub(super) struct PendingCommit {
     pub snapshot_step_id: u64,
 }
 
-pub(super) struct GroupContext {
+pub(crate) struct GroupContext {
     pub me: Member,
     pub now: Now,
     /// The cluster's time, in microseconds since the Unix epoch.

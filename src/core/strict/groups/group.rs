@@ -6,23 +6,23 @@ use std::sync::Arc;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 
 use super::MemberReply;
-use super::audit::PageComparison;
 use super::commits::CommitPipeline;
 use super::context::{GroupContext, Job, PendingCommit, PendingRequest};
-use super::dedup::DedupUsage;
-use super::derived::PendingDerivations;
-use super::drop_table::GroupPurge;
-use super::expiry::LeaseTracker;
-use super::intents::IntentTracker;
+use super::features::audit::PageComparison;
+use super::features::derived::PendingDerivations;
+use super::features::drop_table::GroupPurge;
+use super::features::expiry::LeaseTracker;
+use super::features::intents::IntentTracker;
+use super::features::outbox::OutboxDelivery;
+use super::features::single_group::TransactionReads;
+use super::membership::row_repair::RowRepair;
+use super::membership::snapshot::SnapshotTransfer;
 use super::messages::SnapshotMessage;
-use super::operations::LoadedRequest;
-use super::outbox::OutboxDelivery;
-use super::overlay::WriteOverlay;
-use super::read_index::{LeadershipAck, TermChangeCount};
-use super::response_queue::{PendingResponse, ResponseQueue};
-use super::row_repair::RowRepair;
-use super::single_group::TransactionReads;
-use super::snapshot::SnapshotTransfer;
+use super::requests::dedup::DedupUsage;
+use super::requests::operations::LoadedRequest;
+use super::requests::overlay::WriteOverlay;
+use super::requests::read_index::{LeadershipAck, TermChangeCount};
+use super::requests::response_queue::{PendingResponse, ResponseQueue};
 use crate::entry::{Command, Entry, Index, Member, Membership, Term};
 use crate::raft::{self, Action, Raft};
 use crate::request::Version;
@@ -35,7 +35,7 @@ use crate::storage::{
 const RECENT_USE_WINDOW_MS: u64 = 5 * 60 * 1_000;
 
 #[derive(Debug)]
-pub(super) struct RaftGroup {
+pub(crate) struct RaftGroup {
     pub id: Partition,
     pub raft: Raft,
     pub overlay: WriteOverlay,

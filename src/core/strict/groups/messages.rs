@@ -7,8 +7,9 @@ use std::sync::Arc;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
-use super::row_repair::FetchedRow;
-use super::{bootstrap, read_index};
+use super::membership::bootstrap;
+use super::membership::row_repair::FetchedRow;
+use super::requests::read_index;
 use crate::derived::Derivation;
 use crate::entry::{Index, Term};
 use crate::raft;
@@ -41,7 +42,7 @@ pub struct Message {
 
 /// A message for snapshot transfer, replica audit or row repair.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum SnapshotMessage {
+pub(crate) enum SnapshotMessage {
     /// Sent by the leader when the receiver needs compacted entries. `applied` is the leader's
     /// applied position. A witness fetches only the group state.
     NeedsSnapshot { applied: (Index, Term), is_witness: bool },

@@ -48,38 +48,15 @@
 //! the layout must take part in both phases, so no two nodes can learn different decisions. Each
 //! node persists its Paxos state before responding.
 
-mod audit;
-mod bootstrap;
-mod bootstrap_driver;
-mod change_feed;
 mod clocks;
 mod commits;
 mod context;
-mod coordinators;
-mod dedup;
-mod derived;
-mod drop_table;
-mod expiry;
+mod features;
 mod group;
-mod intents;
-mod layout;
+mod membership;
 mod messages;
-mod operations;
-mod outbox;
-mod overlay;
-pub(crate) mod read_index;
-mod recovery;
-mod requests;
-mod response_queue;
-mod router;
-mod row_repair;
-mod scan;
-mod scrub;
-mod single_group;
-mod snapshot;
-mod status;
+pub(crate) mod requests;
 mod store_replies;
-mod witness;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -94,23 +71,23 @@ use crate::evaluate::OperationResult;
 use crate::raft::Raft;
 use crate::request::{Rejection, Request, Response};
 use crate::storage::{StoredGroup, StoredNode, StrictStoreReply, StrictStoreRequest};
-use audit::ReplicaAudit;
-use bootstrap::{Bootstrap, TargetLayout};
-use bootstrap_driver::MismatchedPeer;
 use clocks::ClusterClock;
 use context::{GroupContext, Job, PendingRequest, RequestSender};
-use coordinators::Coordinators;
-use drop_table::PurgeScheduler;
+use features::audit::ReplicaAudit;
+use features::coordinators::Coordinators;
+use features::drop_table::PurgeScheduler;
+use features::scrub::ScrubProgress;
 use group::RaftGroup;
-use layout::PlacementState;
+use membership::bootstrap::{Bootstrap, TargetLayout};
+use membership::bootstrap_driver::MismatchedPeer;
+use membership::layout::PlacementState;
+use membership::recovery::{GroupReset, PendingReset};
+use membership::status::StatusChecks;
+pub use membership::status::UnderReplicated;
 pub use messages::Message;
 use messages::{ControlMessage, ForwardedRequest, MemberReply};
-pub use operations::OperationCall;
-use recovery::{GroupReset, PendingReset};
-use router::{RequestOrigin, RequestRouter};
-use scrub::ScrubProgress;
-use status::StatusChecks;
-pub use status::UnderReplicated;
+pub use requests::operations::OperationCall;
+use requests::router::{RequestOrigin, RequestRouter};
 
 /// An input to the state machine of a node's Raft groups.
 #[derive(Debug)]
@@ -236,8 +213,11 @@ impl RaftGroups {
         clocks.observe(now, me.node, now.wall_us);
         let groups = stored_node.groups.into_iter();
         let mut dormant_groups = groups.map(|stored| (stored.group, stored)).collect();
-        let (pending_resets, cloned_groups) =
-            recovery::extract_outdated_groups(me, bootstrap.decision(), &mut dormant_groups);
+        let (pending_resets, cloned_groups) = membership::recovery::extract_outdated_groups(
+            me,
+            bootstrap.decision(),
+            &mut dormant_groups,
+        );
         ctx.purges = PurgeScheduler::new(dormant_groups.values());
         RaftGroups {
             layout: PlacementState::unknown_nodes(&mut dormant_groups),
@@ -260,7 +240,7 @@ impl RaftGroups {
             scrub: ScrubProgress::default(),
             audit: ReplicaAudit::default(),
             shutdown_transfers: None,
-            max_dedup_bytes: dedup::MAX_DEDUP_BYTES,
+            max_dedup_bytes: requests::dedup::MAX_DEDUP_BYTES,
             next_dedup_check_ms: 0,
             ctx,
         }

@@ -3,8 +3,9 @@
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 
 use super::context::{GroupContext, Job, PendingRequest};
+use super::membership::row_repair;
 use super::messages::SnapshotMessage;
-use super::{MemberReply, RaftGroups, row_repair};
+use super::{MemberReply, RaftGroups};
 use crate::entry::Index;
 use crate::request::{Item, ItemAfterChange, Rejection, Response, Version};
 use crate::storage::StrictStoreReply;

@@ -10,10 +10,10 @@ use kinfold_causality::planted_bugs::PlantedBug;
 use super::rng::Rng;
 use super::test_cluster::id;
 use crate::entry::Member;
-use crate::groups::bootstrap::{
+use crate::groups::membership::bootstrap::{
     Bootstrap, BootstrapDecision, BootstrapEnv, BootstrapMessage, OutgoingMessages, TargetLayout,
 };
-use crate::groups::status::ReplicaReport;
+use crate::groups::membership::status::ReplicaReport;
 use crate::tests::assert_bug_detected;
 
 /// A node's bootstrap state machine and its durable record.

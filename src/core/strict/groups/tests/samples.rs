@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use kinfold_causality::id::{NodeId, Partition};
 
-use crate::groups::bootstrap::{self, Ballot, BootstrapDecision, BootstrapRecord};
+use crate::groups::membership::bootstrap::{self, Ballot, BootstrapDecision, BootstrapRecord};
+use crate::groups::membership::recovery::GroupReset;
+use crate::groups::membership::row_repair::FetchedRow;
+use crate::groups::membership::status::ReplicaReport;
 use crate::groups::messages::{
     ControlMessage, ForwardedRequest, MemberReply, Message, SnapshotMessage,
 };
-use crate::groups::read_index::ReadIndexHeader;
-use crate::groups::recovery::GroupReset;
-use crate::groups::row_repair::FetchedRow;
-use crate::groups::status::ReplicaReport;
+use crate::groups::requests::read_index::ReadIndexHeader;
 use crate::tests::pins::{
     PinnedSamples, derivation, item, key, member, page, request, responses, snapshot_cursor,
 };

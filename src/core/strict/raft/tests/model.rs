@@ -21,7 +21,7 @@ use super::disk::{DiskWrite, SimulatedDisk};
 use super::invariants::InvariantChecker;
 use super::simulation::put;
 use crate::entry::{Entry, Index, Member, Term};
-use crate::groups::read_index::{LeadershipAck, TermChangeCount, TermChangeCounter};
+use crate::groups::requests::read_index::{LeadershipAck, TermChangeCount, TermChangeCounter};
 use crate::raft::{Action, Message, MessageBody, Raft, Role};
 
 /// The fixed clock value, since the model has no time.

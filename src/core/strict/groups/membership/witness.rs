@@ -12,12 +12,12 @@ use std::collections::BTreeSet;
 
 use kinfold_causality::id::{NodeId, Partition};
 
-use super::RaftGroups;
 use crate::entry::{Member, Membership};
+use crate::groups::RaftGroups;
 
 /// How long a node must be down before witnesses replace it, in milliseconds. Longer than a restart
 /// takes.
-pub(super) const WITNESS_DELAY_MS: u64 = 5_000;
+pub(crate) const WITNESS_DELAY_MS: u64 = 5_000;
 
 impl RaftGroups {
     /// Returns true if the node has been down long enough to be replaced by witnesses.
@@ -27,13 +27,13 @@ impl RaftGroups {
     }
 
     /// Returns true if some node is down, but not yet long enough to be replaced by witnesses.
-    pub(super) fn is_witness_delay_running(&self) -> bool {
+    pub(crate) fn is_witness_delay_running(&self) -> bool {
         let mut down_nodes = self.layout.down_since.keys();
         down_nodes.any(|node| !self.needs_witness(*node))
     }
 
     /// Returns the nodes to which the layout assigns at least one partition.
-    pub(super) fn hosts(&self) -> Vec<NodeId> {
+    pub(crate) fn hosts(&self) -> Vec<NodeId> {
         let primaries = self.bootstrap.target_layout().primaries.iter();
         let nodes: BTreeSet<NodeId> =
             primaries.flat_map(|(_, primaries)| primaries).copied().collect();
@@ -42,7 +42,7 @@ impl RaftGroups {
 
     /// Returns the target membership for `replicas`, with witnesses voting in place of members that
     /// are down.
-    pub(super) fn substitute_witnesses(
+    pub(crate) fn substitute_witnesses(
         &self,
         group: Partition,
         replicas: Vec<Member>,

@@ -66,7 +66,7 @@ pub(crate) struct Ballot {
 
 /// A node's durable Paxos state for the bootstrap.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-pub(super) struct BootstrapRecord {
+pub(crate) struct BootstrapRecord {
     /// The latest decision that this node has learned.
     pub last_decision: Option<BootstrapDecision>,
     /// The highest promised ballot. The node rejects lower ones.
@@ -158,9 +158,9 @@ impl BootstrapMessage {
     }
 }
 
-/// The desired placement of partitions, see [`Event::LayoutChanged`](super::Event::LayoutChanged).
+/// The desired placement of partitions, see [`Event::LayoutChanged`](crate::groups::Event::LayoutChanged).
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub(super) struct TargetLayout {
+pub(crate) struct TargetLayout {
     pub primaries: Vec<(Partition, Vec<NodeId>)>,
     pub nodes: Vec<NodeId>,
     pub cluster: u64,
@@ -192,7 +192,7 @@ impl PaxosRound {
 }
 
 /// The inputs that the bootstrap state machine needs to handle a message.
-pub(super) struct BootstrapEnv {
+pub(crate) struct BootstrapEnv {
     /// The current time, in microseconds since the Unix epoch.
     pub now_us: u64,
     /// The monotonic clock, in milliseconds.
@@ -206,11 +206,11 @@ pub(super) struct BootstrapEnv {
 
 /// Bootstrap messages with their recipients. They must not be sent before the bootstrap record is
 /// durable.
-pub(super) type OutgoingMessages = Vec<(NodeId, BootstrapMessage)>;
+pub(crate) type OutgoingMessages = Vec<(NodeId, BootstrapMessage)>;
 
 /// A node's bootstrap state machine: Paxos proposer, acceptor and learner.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(super) struct Bootstrap {
+pub(crate) struct Bootstrap {
     me: Member,
     record: BootstrapRecord,
     target_layout: TargetLayout,

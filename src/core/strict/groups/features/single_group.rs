@@ -8,12 +8,12 @@
 
 use std::sync::Arc;
 
-use super::context::{GroupContext, Job, PendingRequest};
-use super::group::{RaftGroup, send_responses};
-use super::requests::reject;
-use super::response_queue::PendingResponse;
 use crate::entry::{Change, Command, DedupRecord, Index, Write};
 use crate::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::group::{RaftGroup, send_responses};
+use crate::groups::requests::reject;
+use crate::groups::requests::response_queue::PendingResponse;
 use crate::request::{
     Item, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId, Version,
     WriteOutcome,
@@ -28,7 +28,7 @@ const MAX_ENTRY_BYTES: usize = 16 << 20;
 
 /// A single-group transaction whose items are being read from the store.
 #[derive(Debug)]
-pub(super) struct TransactionReads {
+pub(crate) struct TransactionReads {
     epoch: u64,
     pending: PendingRequest,
     /// The stored item and deduplication record for each part.
@@ -57,7 +57,7 @@ fn transaction_of(pending: &PendingRequest) -> Option<&Transaction> {
 
 impl RaftGroup {
     /// Starts the store reads for all items of a single-group transaction.
-    pub(super) fn start_single_group_transaction(
+    pub(crate) fn start_single_group_transaction(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,

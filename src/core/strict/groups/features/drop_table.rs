@@ -14,13 +14,13 @@ use std::sync::Arc;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::range::KeyRange;
 
-use super::RaftGroups;
-use super::context::{GroupContext, Job, PendingRequest};
-use super::group::{RaftGroup, send_responses};
-use super::requests::{DEDUP_EXPIRY_INTERVAL_US, reject};
-use super::response_queue::PendingResponse;
 use crate::entry::{Command, Index, TableDrop};
 use crate::evaluate::DEDUP_RETENTION_US;
+use crate::groups::RaftGroups;
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::group::{RaftGroup, send_responses};
+use crate::groups::requests::response_queue::PendingResponse;
+use crate::groups::requests::{DEDUP_EXPIRY_INTERVAL_US, reject};
 use crate::request::{
     RangeScan, RangeScanPage, Rejection, RequestKind, Response, ScanProjection, WriteOutcome,
 };
@@ -40,7 +40,7 @@ const DEDUP_CHECK_INTERVAL_MS: u64 = 1_000;
 
 /// A leader's volatile state for purging dropped tables.
 #[derive(Debug, Default)]
-pub(super) struct GroupPurge {
+pub(crate) struct GroupPurge {
     /// The tables whose drop this leader has proposed.
     proposed: BTreeSet<TableId>,
     /// The log index of the last purge batch. The next batch starts once the store has applied it.
@@ -57,7 +57,7 @@ impl GroupPurge {
 
 /// Tracks the groups of a node that still hold data of dropped tables.
 #[derive(Debug, Default)]
-pub(super) struct PurgeScheduler {
+pub(crate) struct PurgeScheduler {
     groups: BTreeSet<Partition>,
     /// When the next purge step is due.
     due_ms: u64,
@@ -99,12 +99,12 @@ fn has_data_to_purge(dropped_tables: &DroppedTables, dedup_horizon_us: u64) -> b
 
 impl RaftGroup {
     /// Returns true if a committed or proposed entry drops the table.
-    pub(super) fn is_dropped(&self, table: TableId) -> bool {
+    pub(crate) fn is_dropped(&self, table: TableId) -> bool {
         self.state.dropped_tables.contains(table) || self.purge.proposed.contains(&table)
     }
 
     /// Handles a request to drop the table of the request's key.
-    pub(super) fn drop_table(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+    pub(crate) fn drop_table(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
         let table = pending.request.key.table();
         self.scan_dropped_table(ctx, table, Some(pending));
     }
@@ -210,7 +210,7 @@ impl RaftGroup {
     }
 
     /// Returns true if the request accesses a dropped table and must be rejected.
-    pub(super) fn targets_dropped_table(&self, pending: &PendingRequest) -> bool {
+    pub(crate) fn targets_dropped_table(&self, pending: &PendingRequest) -> bool {
         let request = &pending.request;
         match &request.kind {
             RequestKind::DropTable => false,
@@ -261,7 +261,7 @@ impl RaftGroup {
 
 impl RaftGroups {
     /// Advances the purges of dropped tables and the store's garbage collection, if due.
-    pub(super) fn tick_purges(&mut self) {
+    pub(crate) fn tick_purges(&mut self) {
         let now_ms = self.ctx.now_ms();
         if self.ctx.bootstrap_id == 0 || !self.ctx.purges.is_due(now_ms) {
             return;
@@ -296,7 +296,7 @@ impl RaftGroups {
     }
 
     /// Handles the result of a garbage collection pass, and schedules another unless it finished.
-    pub(super) fn on_garbage_collected(&mut self, reply: Result<StrictStoreReply, String>) {
+    pub(crate) fn on_garbage_collected(&mut self, reply: Result<StrictStoreReply, String>) {
         let purges = &mut self.ctx.purges;
         purges.is_gc_running = false;
         purges.needs_gc |= !matches!(reply, Ok(StrictStoreReply::Done));

@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use super::context::{GroupContext, Job, PendingRequest};
-use super::group::RaftGroup;
-use super::requests::reject;
 use super::response_queue::ReadRound;
 use crate::derived::rows::internal_write;
 use crate::entry::{Change, Index};
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::group::RaftGroup;
+use crate::groups::requests::reject;
 use crate::request::{Item, RangeScan, RangeScanPage, Rejection, RequestKind, StrictRequestId};
 use crate::storage::{StrictStoreReply, StrictStoreRequest};
 use crate::transactions::TRANSACTION_RECORD_TABLE;
@@ -23,7 +23,7 @@ use crate::transactions::TRANSACTION_RECORD_TABLE;
 impl RaftGroup {
     /// Starts the store read for a range scan. `committed_txns` are the transactions already known
     /// to be committed.
-    pub(super) fn start_scan(
+    pub(crate) fn start_scan(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,
@@ -111,7 +111,7 @@ impl RaftGroup {
     }
 
     /// Merges the committed writes from the overlay into a page read from the store.
-    pub(super) fn merge_committed_writes(
+    pub(crate) fn merge_committed_writes(
         &self,
         scan: &RangeScan,
         stored_page: RangeScanPage,
@@ -173,7 +173,7 @@ impl RaftGroup {
     }
 
     /// Proposes the deletion of an expired item. Returns false under backpressure.
-    pub(super) fn propose_expiry(
+    pub(crate) fn propose_expiry(
         &mut self,
         ctx: &mut GroupContext,
         key: &ItemKey,

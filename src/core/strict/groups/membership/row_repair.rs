@@ -17,12 +17,12 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
-use super::MemberReply;
-use super::context::{GroupContext, Job, PendingCommit, PendingRequest, RequestSender};
-use super::group::RaftGroup;
-use super::messages::SnapshotMessage;
-use super::requests::reject;
 use crate::entry::{Change, Command, Index};
+use crate::groups::MemberReply;
+use crate::groups::context::{GroupContext, Job, PendingCommit, PendingRequest, RequestSender};
+use crate::groups::group::RaftGroup;
+use crate::groups::messages::SnapshotMessage;
+use crate::groups::requests::reject;
 use crate::request::{Item, Rejection, RequestKind};
 use crate::storage::{SnapshotUpdate, StrictStoreReply, StrictStoreRequest};
 
@@ -44,7 +44,7 @@ const RESCAN_COOLDOWN_MS: u64 = 2_000;
 
 /// A replica's response to a request for one row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum FetchedRow {
+pub(crate) enum FetchedRow {
     /// The replica cannot read the row, or is behind the requester.
     Unavailable,
     Absent,
@@ -62,7 +62,7 @@ enum RepairStep {
 
 /// The corrupt rows of one replica, and the state of their repair.
 #[derive(Debug)]
-pub(super) struct RowRepair {
+pub(crate) struct RowRepair {
     corrupt_keys: BTreeSet<ItemKey>,
     /// The key after which the corruption scan continues. The outer `None` means that the scan is
     /// complete.
@@ -395,7 +395,7 @@ impl RaftGroup {
 
 /// Sends the result of a row read to the repairing replica. `reply` is `None` if the result is
 /// unusable.
-pub(super) fn on_row_read(
+pub(crate) fn on_row_read(
     ctx: &mut GroupContext,
     group: Partition,
     to: RequestSender,

@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use super::context::{GroupContext, Job};
-use super::router::RequestOrigin;
-use super::{Effect, RaftGroups};
+use crate::groups::context::{GroupContext, Job};
+use crate::groups::requests::router::RequestOrigin;
+use crate::groups::{Effect, RaftGroups};
 use crate::request::{Request, RequestKind, Response, StrictRequestId};
 use crate::transactions::coordinator::{Coordinator, CoordinatorAction, CoordinatorEnv, StepId};
 use crate::transactions::{TransactionAttempt, TransactionRecord};
 
 /// The running transaction coordinators of a node, by id.
 #[derive(Debug, Default)]
-pub(super) struct Coordinators {
+pub(crate) struct Coordinators {
     running: BTreeMap<u64, RunningCoordinator>,
     last_id: u64,
     /// The ids of the coordinators that are recovering abandoned transactions, by transaction.
@@ -50,7 +50,7 @@ impl GroupContext {
 
 impl RaftGroups {
     /// Starts a coordinator for a client's transaction.
-    pub(super) fn start_transaction(&mut self, client: u64, request: Request, timeout_ms: u64) {
+    pub(crate) fn start_transaction(&mut self, client: u64, request: Request, timeout_ms: u64) {
         let RequestKind::Transact(transaction) = request.kind else {
             return;
         };
@@ -132,7 +132,7 @@ impl RaftGroups {
     }
 
     /// Runs the timers of all coordinators.
-    pub(super) fn tick_coordinators(&mut self) {
+    pub(crate) fn tick_coordinators(&mut self) {
         let mut due = Vec::new();
         for (coordinator_id, running) in &mut self.coordinators.running {
             let mut actions = Vec::new();
@@ -149,7 +149,7 @@ impl RaftGroups {
 
     /// Sends queued internal requests and delivers their responses. Returns false if the queues
     /// were empty.
-    pub(super) fn process_internal_requests(&mut self) -> bool {
+    pub(crate) fn process_internal_requests(&mut self) -> bool {
         let ctx = &mut self.ctx;
         if ctx.internal_requests.is_empty()
             && ctx.internal_responses.is_empty()

@@ -24,11 +24,11 @@ use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
-use super::context::GroupContext;
-use super::group::RaftGroup;
 use super::response_queue::PendingResponse;
-use super::{MemberReply, RaftGroups};
 use crate::entry::{Member, Membership};
+use crate::groups::context::GroupContext;
+use crate::groups::group::RaftGroup;
+use crate::groups::{MemberReply, RaftGroups};
 
 /// The timeout of a ReadIndex probe, in milliseconds. Peers respond from memory, so a delay
 /// indicates a problem, and the groups fall back to their own rounds.
@@ -104,7 +104,7 @@ impl LeadershipAck {
 
 /// A read response that waits for a ReadIndex probe to confirm its group's leadership.
 #[derive(Debug)]
-pub(super) struct BatchedRead {
+pub(crate) struct BatchedRead {
     pub group: Partition,
     pub epoch: u64,
     pub ack: LeadershipAck,
@@ -136,7 +136,7 @@ impl PeerProbes {
 
 /// Batches the leadership confirmations of all of a node's groups by peer.
 #[derive(Debug)]
-pub(super) struct ReadIndexBatcher {
+pub(crate) struct ReadIndexBatcher {
     nodes: BTreeMap<NodeId, PeerProbes>,
     last_probe_id: u64,
 }
@@ -255,7 +255,7 @@ impl RaftGroup {
 
 impl RaftGroups {
     /// Handles the probe and the probe acknowledgement in a peer's message.
-    pub(super) fn on_read_index_header(&mut self, from: NodeId, header: ReadIndexHeader) {
+    pub(crate) fn on_read_index_header(&mut self, from: NodeId, header: ReadIndexHeader) {
         if header.acked_probe_id != 0 {
             let reads = self.ctx.read_index.complete_probe(from, header.acked_probe_id);
             self.finish_batched_reads(reads, header.term_changes);
@@ -266,13 +266,13 @@ impl RaftGroups {
     }
 
     /// Falls back to per-group ReadIndex for the reads that wait for an unreachable peer.
-    pub(super) fn fail_probes_to(&mut self, node: NodeId) {
+    pub(crate) fn fail_probes_to(&mut self, node: NodeId) {
         let abandoned = self.ctx.read_index.abandon_probes(|peer, _| peer == node);
         self.finish_batched_reads(abandoned, 0);
     }
 
     /// Falls back to per-group ReadIndex for the reads whose probe has timed out.
-    pub(super) fn time_out_probes(&mut self) {
+    pub(crate) fn time_out_probes(&mut self) {
         let now_ms = self.ctx.now_ms();
         let has_timed_out = |_, sent_ms| now_ms >= sent_ms + PROBE_TIMEOUT_MS;
         let abandoned = self.ctx.read_index.abandon_probes(has_timed_out);

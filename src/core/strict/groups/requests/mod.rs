@@ -5,28 +5,36 @@
 //! in a single step, so no other write can intervene. A read fetches the committed state
 //! concurrently with its ReadIndex round.
 
+pub(super) mod dedup;
+pub(super) mod operations;
+pub(super) mod overlay;
+pub(crate) mod read_index;
+pub(super) mod response_queue;
+pub(super) mod router;
+pub(super) mod scan;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kinfold_causality::id::NodeId;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use super::context::{GroupContext, Job, PendingRequest, RequestSender};
-use super::group::{RaftGroup, send_responses};
-use super::operations::LoadedRequest;
-use super::read_index::BatchedRead;
-use super::response_queue::{PendingResponse, ReadRound};
-use super::{ControlMessage, MemberReply};
 use crate::entry::{Command, DedupRecord, Index, Write};
 use crate::evaluate::{self, DEDUP_RETENTION_US, Evaluation, EvaluationContext, OperationRun};
+use crate::groups::context::{GroupContext, Job, PendingRequest, RequestSender};
+use crate::groups::group::{RaftGroup, send_responses};
+use crate::groups::{ControlMessage, MemberReply};
 use crate::request::{Item, Rejection, RequestKind, Response, StrictRequestId, Version};
 use crate::storage::{StrictStoreReply, StrictStoreRequest};
 use crate::transactions::TransactionStep;
 use crate::transactions::intent::{WriteIntent, is_intent};
+use operations::LoadedRequest;
+use read_index::BatchedRead;
+use response_queue::{PendingResponse, ReadRound};
 
 /// How often a group with write traffic expires old deduplication records, in microseconds. Rare
 /// enough that the entries are negligible, and frequent enough that each removes few records.
-pub(super) const DEDUP_EXPIRY_INTERVAL_US: u64 = 60 * 1_000_000;
+pub(crate) const DEDUP_EXPIRY_INTERVAL_US: u64 = 60 * 1_000_000;
 
 /// How many parked requests a leader resumes at a time as backpressure eases.
 const RESUME_BATCH_SIZE: usize = 32;
@@ -40,7 +48,7 @@ impl RaftGroup {
     }
 
     /// Dispatches a request by its kind. The caller must execute the resulting Raft actions.
-    pub(super) fn dispatch_request(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+    pub(crate) fn dispatch_request(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
         if !self.is_leader || !self.raft.can_serve() {
             return self.redirect_or_park(ctx, pending);
         }
@@ -97,7 +105,7 @@ impl RaftGroup {
         self.park(ctx, pending);
     }
 
-    pub(super) fn park(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+    pub(crate) fn park(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
         ctx.deadlines.insert((pending.deadline_ms, self.id));
         self.parked_requests.push(pending);
     }
@@ -111,7 +119,7 @@ impl RaftGroup {
 
     /// Asks the preferred leader to campaign, or campaigns locally if that is this node or it is
     /// down.
-    pub(super) fn request_election(&mut self, ctx: &mut GroupContext) {
+    pub(crate) fn request_election(&mut self, ctx: &mut GroupContext) {
         let preferred: Option<NodeId> =
             self.raft.members().voters.first().map(|preferred| preferred.node);
         match preferred
@@ -193,7 +201,7 @@ impl RaftGroup {
 
     /// Queues the response to a read until leadership is confirmed. The item was current at
     /// `group_version`.
-    pub(super) fn respond_to_read(
+    pub(crate) fn respond_to_read(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,
@@ -229,7 +237,7 @@ impl RaftGroup {
         send_responses(ctx, released);
     }
 
-    pub(super) fn respond_after_next_round(
+    pub(crate) fn respond_after_next_round(
         &mut self,
         ctx: &mut GroupContext,
         ready: PendingResponse,
@@ -286,7 +294,7 @@ impl RaftGroup {
 
     /// Evaluates a request, and releases its store read unless it must wait for a module.
     /// `module_run` is the module's result, if available.
-    pub(super) fn evaluate_request(
+    pub(crate) fn evaluate_request(
         &mut self,
         ctx: &mut GroupContext,
         loaded: LoadedRequest,
@@ -401,7 +409,7 @@ impl RaftGroup {
 
     /// Queues a response without a log entry. It is sent once `observed_index` is committed and
     /// ReadIndex has confirmed leadership.
-    pub(super) fn respond_when_confirmed(
+    pub(crate) fn respond_when_confirmed(
         &mut self,
         ctx: &mut GroupContext,
         sender: RequestSender,
@@ -463,7 +471,7 @@ impl RaftGroup {
     }
 
     /// Returns true if the item exists and its TTL has expired.
-    pub(super) fn is_expired(&self, ctx: &GroupContext, item: Option<&Item>) -> bool {
+    pub(crate) fn is_expired(&self, ctx: &GroupContext, item: Option<&Item>) -> bool {
         item.is_some_and(|item| {
             let is_expired = (self.leases).is_expired(item, ctx.now_ms(), ctx.time_us);
             // An item with a write intent does not expire.
@@ -473,7 +481,7 @@ impl RaftGroup {
 
     /// Proposes a command, and adds its writes to the overlay. Returns its index, or `None` under
     /// backpressure.
-    pub(super) fn propose_command(
+    pub(crate) fn propose_command(
         &mut self,
         ctx: &GroupContext,
         command: Command,
@@ -514,7 +522,7 @@ impl RaftGroup {
 
     /// Proposes to expire deduplication records past their retention, at most once per
     /// [`DEDUP_EXPIRY_INTERVAL_US`].
-    pub(super) fn expire_old_dedup_records(&mut self, ctx: &GroupContext) {
+    pub(crate) fn expire_old_dedup_records(&mut self, ctx: &GroupContext) {
         // Add a margin for clock skew, so that no record expires early by another leader's clock.
         let before_us = (ctx.time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
         if before_us >= self.proposed_dedup_horizon_us.saturating_add(DEDUP_EXPIRY_INTERVAL_US) {
@@ -523,7 +531,7 @@ impl RaftGroup {
     }
 
     /// Proposes to expire the deduplication records of requests first sent before this time.
-    pub(super) fn propose_dedup_expiry(&mut self, now_ms: u64, before_us: u64) {
+    pub(crate) fn propose_dedup_expiry(&mut self, now_ms: u64, before_us: u64) {
         let command = Command::ExpireResponses { before_us };
         let proposed = self.raft.propose(now_ms, command, &mut self.actions);
         if let Some(index) = proposed {
@@ -534,11 +542,11 @@ impl RaftGroup {
 }
 
 /// Generates a request id. It starts with a timestamp, so that stores insert it in append order.
-pub(super) fn generate_request_id(ctx: &mut GroupContext) -> StrictRequestId {
+pub(crate) fn generate_request_id(ctx: &mut GroupContext) -> StrictRequestId {
     let time = u128::from(ctx.time_us) << 64;
     StrictRequestId((time | u128::from((ctx.rng)())).to_be_bytes())
 }
 
-pub(super) fn reject(ctx: &mut GroupContext, pending: &PendingRequest, rejection: Rejection) {
+pub(crate) fn reject(ctx: &mut GroupContext, pending: &PendingRequest, rejection: Rejection) {
     ctx.respond(pending.sender, Response::Rejected(rejection));
 }

@@ -10,17 +10,17 @@
 
 use std::collections::VecDeque;
 
-use super::context::RequestSender;
 use crate::entry::Index;
+use crate::groups::context::RequestSender;
 use crate::request::Response;
 
 /// The sequence number of a ReadIndex round in a group's response queue. A request waits for the
 /// next round to start.
-pub(super) type ReadRound = u64;
+pub(crate) type ReadRound = u64;
 
 /// A computed response and its recipient.
 #[derive(Debug)]
-pub(super) struct PendingResponse {
+pub(crate) struct PendingResponse {
     pub sender: RequestSender,
     pub response: Response,
     /// True if the request's write is in the log, and so may commit even if this leader is deposed.
@@ -28,7 +28,7 @@ pub(super) struct PendingResponse {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ResponseQueue {
+pub(crate) struct ResponseQueue {
     /// The responses that wait for an entry to commit, in log order.
     awaiting_commit: VecDeque<(Index, ReadRound, PendingResponse)>,
     /// The responses that wait only for a ReadIndex round, in round order.

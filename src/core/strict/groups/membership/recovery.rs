@@ -18,14 +18,14 @@ use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
-use super::RaftGroups;
 use super::bootstrap::{BootstrapDecision, BootstrapEnv};
-use super::context::{Job, PendingCommit};
-use super::drop_table::PurgeScheduler;
-use super::group::RaftGroup;
 use super::status::{ReplicaReport, is_group_available, replicas_of};
 use crate::entry::{Index, Member, Membership, Term};
 use crate::evaluate::MAX_VERSION_LEAD_US;
+use crate::groups::RaftGroups;
+use crate::groups::context::{Job, PendingCommit};
+use crate::groups::features::drop_table::PurgeScheduler;
+use crate::groups::group::RaftGroup;
 use crate::request::Version;
 use crate::storage::{
     Commit, GroupState, HardState, MissingState, SnapshotUpdate, StoredGroup, StrictStoreReply,
@@ -103,7 +103,7 @@ impl GroupReset {
 impl BootstrapDecision {
     /// Returns the next bootstrap decision for the surviving members, or `None` if no group needs a
     /// reset.
-    pub(super) fn plan_recovery(
+    pub(crate) fn plan_recovery(
         &self,
         env: &BootstrapEnv,
         promises: &BTreeMap<Member, Vec<ReplicaReport>>,
@@ -156,7 +156,7 @@ impl BootstrapDecision {
 
 /// A group reset that has been decided but not yet persisted on this node.
 #[derive(Debug)]
-pub(super) struct PendingReset {
+pub(crate) struct PendingReset {
     stored: StoredGroup,
     reset: GroupReset,
     /// True once the store has applied the whole old log.
@@ -233,7 +233,7 @@ impl PendingReset {
 
 /// Removes and returns the stored groups that predate a reset, and the cloned groups that still
 /// need one.
-pub(super) fn extract_outdated_groups(
+pub(crate) fn extract_outdated_groups(
     me: Member,
     decision: Option<&BootstrapDecision>,
     stored_groups: &mut BTreeMap<Partition, StoredGroup>,
@@ -271,7 +271,7 @@ pub(super) fn extract_outdated_groups(
 impl RaftGroups {
     /// Starts a forced reconfiguration without the permanently lost nodes, or cancels it for
     /// `None`.
-    pub(super) fn on_recover(&mut self, lost_nodes: Option<Vec<NodeId>>) {
+    pub(crate) fn on_recover(&mut self, lost_nodes: Option<Vec<NodeId>>) {
         let now_ms = self.ctx.now_ms();
         if lost_nodes.is_some() {
             let decision = self.bootstrap.decision();
@@ -284,7 +284,7 @@ impl RaftGroups {
 
     /// Stops the groups if this node's disk was cloned from another cluster. The first seed then
     /// starts a forced reconfiguration, and repeats it whenever nodes join.
-    pub(super) fn recover_if_cloned(&mut self, is_first_seed: bool) {
+    pub(crate) fn recover_if_cloned(&mut self, is_first_seed: bool) {
         if self.bootstrap.fork_if_cloned() {
             // Cloned groups must send no messages until they are reset.
             self.groups.clear();
@@ -299,7 +299,7 @@ impl RaftGroups {
         }
     }
 
-    /// Returns the partitions that were reset since [`Event::Recover`](super::Event::Recover), or
+    /// Returns the partitions that were reset since [`Event::Recover`](crate::groups::Event::Recover), or
     /// `None` while the recovery is in progress.
     pub fn recovered_partitions(&self) -> Option<Vec<Partition>> {
         if self.bootstrap.is_recovering() || self.is_resetting() {
@@ -312,12 +312,12 @@ impl RaftGroups {
     }
 
     /// Returns true while this node is reloading its groups or persisting resets.
-    pub(super) fn is_resetting(&self) -> bool {
+    pub(crate) fn is_resetting(&self) -> bool {
         self.reload_due_ms.is_some() || !self.pending_resets.is_empty()
     }
 
     /// Stops all groups and reloads them from the store, after a new bootstrap decision.
-    pub(super) fn reload_groups(&mut self) {
+    pub(crate) fn reload_groups(&mut self) {
         self.groups.clear();
         self.dormant_groups.clear();
         self.ctx.reset();
@@ -326,7 +326,7 @@ impl RaftGroups {
     }
 
     /// Restarts the groups from the state that the store has reloaded.
-    pub(super) fn on_groups_reloaded(&mut self, reply: Result<StrictStoreReply, String>) {
+    pub(crate) fn on_groups_reloaded(&mut self, reply: Result<StrictStoreReply, String>) {
         let stored_node = match reply {
             Ok(StrictStoreReply::StoredNode(stored_node)) => stored_node,
             Ok(_) => return,
@@ -359,7 +359,7 @@ impl RaftGroups {
     }
 
     /// Submits the store commits of pending resets, and retries a failed reload, when due.
-    pub(super) fn advance_resets(&mut self) {
+    pub(crate) fn advance_resets(&mut self) {
         let now_ms = self.ctx.now_ms();
         if self.reload_due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             self.reload_groups();
@@ -374,7 +374,7 @@ impl RaftGroups {
     }
 
     /// Handles the completion or failure of a reset's store commit.
-    pub(super) fn on_reset_committed(
+    pub(crate) fn on_reset_committed(
         &mut self,
         group: Partition,
         reply: Result<StrictStoreReply, String>,

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use super::context::{GroupContext, Job, PendingRequest};
-use super::group::{RaftGroup, send_responses};
-use super::requests::reject;
-use super::response_queue::PendingResponse;
 use crate::derived::history::row_version;
 use crate::derived::outbox::OutboxRecord;
 use crate::derived::rows::{DerivedRows, SourceWrite, internal_write};
 use crate::derived::{ActiveDerivation, ActiveDerivations, Derivation, IndexTask, KeyPrefix};
 use crate::entry::{Change, Command, Index, Write};
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::group::{RaftGroup, send_responses};
+use crate::groups::requests::reject;
+use crate::groups::requests::response_queue::PendingResponse;
 use crate::request::{
     ChangeBatch, ChangeQueryStart, ChangedItem, Item, ItemAfterChange, RangeScan, RangeScanPage,
     Rejection, Request, RequestKind, Response, ScanProjection, StrictRequestId, Version,
@@ -31,7 +31,7 @@ const MAX_DERIVED_ROW_BYTES: usize = 8 << 20;
 
 /// The history and index definitions that a leader has proposed.
 #[derive(Debug, Default)]
-pub(super) struct PendingDerivations {
+pub(crate) struct PendingDerivations {
     /// The derivations that this leader has proposed. They override those in the group's state.
     pub proposed: ActiveDerivations,
 }
@@ -77,7 +77,7 @@ impl GroupContext {
 impl RaftGroup {
     /// Proposes this node's derivation of a table if it is newer than the group's. Returns false if
     /// the proposal is rejected because of backpressure.
-    pub(super) fn sync_derivation(&mut self, ctx: &GroupContext, table: TableId) -> bool {
+    pub(crate) fn sync_derivation(&mut self, ctx: &GroupContext, table: TableId) -> bool {
         let Some(latest) = ctx.known_derivations.get(&table) else {
             return true;
         };
@@ -104,7 +104,7 @@ impl RaftGroup {
 
     /// Computes the history, index and outbox rows for the next write. `before` is the item's
     /// current row.
-    pub(super) fn derived_rows(
+    pub(crate) fn derived_rows(
         &self,
         ctx: &GroupContext,
         kind: &RequestKind,
@@ -142,7 +142,7 @@ impl RaftGroup {
     /// Computes the derived rows for a single-group transaction. Returns `None` if a write is
     /// rejected or the rows are too large for one entry; the transaction then falls back to write
     /// intents.
-    pub(super) fn transaction_derived_rows(
+    pub(crate) fn transaction_derived_rows(
         &self,
         ctx: &GroupContext,
         transaction: StrictRequestId,
@@ -168,7 +168,7 @@ impl RaftGroup {
     }
 
     /// Proposes a write and its derived rows as one log entry. Returns `None` under backpressure.
-    pub(super) fn propose_write(
+    pub(crate) fn propose_write(
         &mut self,
         ctx: &GroupContext,
         write: Write,
@@ -184,7 +184,7 @@ impl RaftGroup {
     }
 
     /// Executes a table-level index task. Returns any other request to the caller.
-    pub(super) fn run_index_task(
+    pub(crate) fn run_index_task(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,
@@ -242,7 +242,7 @@ impl RaftGroup {
     }
 
     /// Proposes the deletion of these rows. Returns false under backpressure.
-    pub(super) fn propose_deletes(&mut self, ctx: &GroupContext, keys: &[ItemKey]) -> bool {
+    pub(crate) fn propose_deletes(&mut self, ctx: &GroupContext, keys: &[ItemKey]) -> bool {
         let delete =
             |key: &ItemKey| Arc::new(internal_write(key.clone(), Change::Delete, ctx.time_us));
         let writes: Vec<Arc<Write>> = keys.iter().map(delete).collect();
@@ -251,7 +251,7 @@ impl RaftGroup {
     }
 
     /// Schedules an outbox delivery on the leader if the committed writes include outbox records.
-    pub(super) fn schedule_outbox_delivery(&mut self, ctx: &GroupContext, writes: &[Arc<Write>]) {
+    pub(crate) fn schedule_outbox_delivery(&mut self, ctx: &GroupContext, writes: &[Arc<Write>]) {
         let is_outbox_record = |write: &Arc<Write>| {
             OutboxRecord::is_outbox_key(&write.key) && write.change != Change::Delete
         };
@@ -261,7 +261,7 @@ impl RaftGroup {
     }
 
     /// Reads the history records of a table that follow the reader's cursor.
-    pub(super) fn read_history(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+    pub(crate) fn read_history(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
         let table = pending.request.key.table();
         let (RequestKind::ReadHistory(_, query), Some(scan)) =
             (&pending.request.kind, history_scan(&pending.request))
@@ -298,7 +298,7 @@ impl RaftGroup {
     }
 
     /// Responds to a history read with the records that the store has returned.
-    pub(super) fn on_history_read(
+    pub(crate) fn on_history_read(
         &mut self,
         ctx: &mut GroupContext,
         pending: &PendingRequest,

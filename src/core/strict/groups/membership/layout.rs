@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{NodeId, Partition};
 
-use super::context::{GroupContext, Job};
-use super::group::RaftGroup;
-use super::{MemberReply, RaftGroups};
 use crate::entry::{Member, Membership};
+use crate::groups::context::{GroupContext, Job};
+use crate::groups::group::RaftGroup;
+use crate::groups::{MemberReply, RaftGroups};
 use crate::raft;
 use crate::storage::{MissingState, StoredGroup, StrictStoreRequest};
 
@@ -47,7 +47,7 @@ const CAMPAIGN_FALLBACK_MS: u64 = 3_000;
 
 /// A node's state for reconciling its Raft groups with the cluster layout.
 #[derive(Debug, Default)]
-pub(super) struct PlacementState {
+pub(crate) struct PlacementState {
     store_ids: BTreeMap<NodeId, u64>,
     /// The peers whose store id was learned recently, and when. They keep getting hellos for a
     /// while, because messages with an old store id may still arrive, and they must learn this
@@ -122,7 +122,7 @@ impl PlacementState {
 
 impl RaftGroups {
     /// Records the store id from a peer's message, and triggers a membership check if it is new.
-    pub(super) fn record_store_id(&mut self, from: Member) {
+    pub(crate) fn record_store_id(&mut self, from: Member) {
         let now_ms = self.ctx.now_ms();
         let previous = self.layout.store_ids.insert(from.node, from.store_id);
         let unconfirmed = &mut self.layout.unconfirmed;
@@ -140,7 +140,7 @@ impl RaftGroups {
     /// Handles a hello from a peer, which may have restarted without being detected as down. Wakes
     /// the affected quiescent groups. They would otherwise never resend entries that the peer has
     /// lost or not applied, or would keep treating it as their leader.
-    pub(super) fn on_hello(&mut self, node: NodeId) {
+    pub(crate) fn on_hello(&mut self, node: NodeId) {
         self.ctx.reply_to_hello(node);
         if self.ctx.down_nodes.contains(&node) {
             return;
@@ -158,7 +158,7 @@ impl RaftGroups {
 
     /// Returns false if the member's node has reported a different store id, meaning that it lost
     /// its disk.
-    pub(super) fn has_current_store_id(&self, member: &Member) -> bool {
+    pub(crate) fn has_current_store_id(&self, member: &Member) -> bool {
         let reported = self.layout.store_ids.get(&member.node);
         reported.is_none_or(|store_id| *store_id == member.store_id)
     }
@@ -171,7 +171,7 @@ impl RaftGroups {
     }
 
     /// Returns the nodes that may be members of a group, most likely first.
-    pub(super) fn candidates(&self, partition: Partition) -> Vec<NodeId> {
+    pub(crate) fn candidates(&self, partition: Partition) -> Vec<NodeId> {
         let decision = self.bootstrap.decision().into_iter();
         let initial_members = decision.flat_map(|decision| decision.members(partition));
         let primaries = self.primaries(partition).iter().copied();
@@ -204,7 +204,7 @@ impl RaftGroups {
 
     /// Compares the memberships with the layout if either has changed or a retry is due, and drives
     /// a limited number of changes.
-    pub(super) fn reconcile_layout(&mut self) {
+    pub(crate) fn reconcile_layout(&mut self) {
         let now_ms = self.ctx.now_ms();
         let is_due = self.layout.next_check_ms.is_some_and(|next_check_ms| next_check_ms <= now_ms);
         if self.ctx.bootstrap_id == 0 || !self.ctx.needs_membership_check && !is_due {
@@ -389,7 +389,7 @@ impl RaftGroups {
     ///
     /// Returns true if the node now holds the group, and false if the message is ignored or the
     /// store must create the group first.
-    pub(super) fn join(&mut self, partition: Partition, message: &raft::Message) -> bool {
+    pub(crate) fn join(&mut self, partition: Partition, message: &raft::Message) -> bool {
         // Joining creates a group on disk, so a peer must not be able to invent partitions.
         let partitions = self.ctx.partitions;
         if partitions > 0 && partition.0 >= partitions {
@@ -420,7 +420,7 @@ impl RaftGroups {
     }
 
     /// Handles the result of creating a group in the store for this node to join.
-    pub(super) fn on_joined(&mut self, partition: Partition, is_stored: bool) {
+    pub(crate) fn on_joined(&mut self, partition: Partition, is_stored: bool) {
         self.layout.joining.remove(&partition);
         if is_stored {
             let stored = RaftGroup::initial_state(partition, Membership::default(), 0);
@@ -429,7 +429,7 @@ impl RaftGroups {
     }
 
     /// Removes the groups that this node has left, once their store commits have completed.
-    pub(super) fn remove_left_groups(&mut self) {
+    pub(crate) fn remove_left_groups(&mut self) {
         for partition in std::mem::take(&mut self.ctx.left_groups) {
             let is_idle = |group: &RaftGroup| group.is_idle();
             if !self.groups.get(&partition).is_some_and(is_idle) {

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::pending::PendingMap;
 
-use super::context::{PendingRequest, RequestSender, size_bytes};
-use super::{ControlMessage, Effect, MemberReply, RaftGroups};
+use crate::groups::context::{PendingRequest, RequestSender, size_bytes};
+use crate::groups::{ControlMessage, Effect, MemberReply, RaftGroups};
 use crate::request::{Rejection, Request, RequestKind, Response};
 use crate::transactions::coordinator::StepId;
 
@@ -37,7 +37,7 @@ const MISMATCH_LOG_INTERVAL_MS: u64 = 10_000;
 
 /// The source of a routed request, to which the response is delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum RequestOrigin {
+pub(crate) enum RequestOrigin {
     Client(u64),
     /// A peer that cannot reach the leader and uses this node as a relay.
     Node(RequestSender),
@@ -71,7 +71,7 @@ struct RoutedRequest {
 
 /// The requests that this node is routing to group leaders.
 #[derive(Debug)]
-pub(super) struct RequestRouter {
+pub(crate) struct RequestRouter {
     /// The pending requests, by the RPC id of their latest attempt.
     requests: PendingMap<u64, RoutedRequest>,
     /// No request has a timeout or retry before this time.
@@ -176,7 +176,7 @@ impl RaftGroups {
     }
 
     /// Starts a client request, through a coordinator if it is a transaction.
-    pub(super) fn on_client_request(
+    pub(crate) fn on_client_request(
         &mut self,
         client: u64,
         request: Arc<Request>,
@@ -196,7 +196,7 @@ impl RaftGroups {
         }
     }
 
-    pub(super) fn start_request(
+    pub(crate) fn start_request(
         &mut self,
         origin: RequestOrigin,
         mut request: Arc<Request>,
@@ -271,7 +271,7 @@ impl RaftGroups {
         let timeout_ms = remaining_ms - remaining_ms / 10;
         let rpc_id = self.router.insert(routed);
         if to != self.ctx.me.node {
-            let forwarded = super::ForwardedRequest {
+            let forwarded = crate::groups::ForwardedRequest {
                 rpc_id,
                 derivations: self.ctx.derivations_for(&request),
                 request,
@@ -324,7 +324,7 @@ impl RaftGroups {
     }
 
     /// Handles the reply to a routed request.
-    pub(super) fn on_reply(&mut self, from: NodeId, rpc_id: u64, reply: MemberReply) {
+    pub(crate) fn on_reply(&mut self, from: NodeId, rpc_id: u64, reply: MemberReply) {
         let Some(mut routed) = self.router.remove(rpc_id) else {
             // The attempt was superseded by a retry, or the request has timed out.
             return;
@@ -388,7 +388,7 @@ impl RaftGroups {
 
     /// Schedules a retry, preferably on another node, for a request that the transport could not
     /// send.
-    pub(super) fn on_request_undelivered(&mut self, to: NodeId, rpc_id: u64) {
+    pub(crate) fn on_request_undelivered(&mut self, to: NodeId, rpc_id: u64) {
         if let Some(mut routed) = self.router.remove(rpc_id) {
             routed.sent_to = None;
             routed.failed_node = Some(to);
@@ -398,7 +398,7 @@ impl RaftGroups {
     }
 
     /// Retries the requests that are in flight to a failed node on other nodes.
-    pub(super) fn reroute_from(&mut self, node: NodeId) {
+    pub(crate) fn reroute_from(&mut self, node: NodeId) {
         for rpc_id in self.router.requests_sent_to(node) {
             if let Some(mut routed) = self.router.remove(rpc_id) {
                 routed.mark_response_lost();
@@ -408,7 +408,7 @@ impl RaftGroups {
     }
 
     /// Retries all pending requests, once the groups have been bootstrapped or reloaded.
-    pub(super) fn retry_all_requests(&mut self) {
+    pub(crate) fn retry_all_requests(&mut self) {
         let entries = self.router.requests.iter();
         for rpc_id in sorted(entries.map(|(rpc_id, _)| *rpc_id)) {
             if let Some(mut routed) = self.router.remove(rpc_id) {
@@ -420,7 +420,7 @@ impl RaftGroups {
     }
 
     /// Retries or fails the requests whose timers have expired.
-    pub(super) fn tick_router(&mut self) {
+    pub(crate) fn tick_router(&mut self) {
         let now_ms = self.ctx.now_ms();
         for rpc_id in self.router.due_requests(now_ms) {
             let Some(mut routed) = self.router.remove(rpc_id) else {

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use super::RaftGroups;
-use super::context::{Job, PendingRequest, RequestSender};
+use crate::groups::RaftGroups;
+use crate::groups::context::{Job, PendingRequest, RequestSender};
 use crate::request::{Item, Request, RequestAttempt, RequestKind, Version};
 use crate::storage::{StrictStoreReply, StrictStoreRequest};
 
@@ -33,7 +33,7 @@ const EXPIRY_BATCH_SIZE: usize = 1_000;
 
 /// Records when a leader wrote items with short TTLs, on its monotonic clock.
 #[derive(Debug, Default)]
-pub(super) struct LeaseTracker {
+pub(crate) struct LeaseTracker {
     /// When this member became the leader.
     leader_since_ms: u64,
     buckets: VecDeque<LeaseBucket>,
@@ -107,7 +107,7 @@ impl LeaseTracker {
 
 /// The state of a node's background search for expired items.
 #[derive(Debug)]
-pub(super) struct ExpirySweep {
+pub(crate) struct ExpirySweep {
     /// The earliest expiry time, in microseconds since the Unix epoch, or `None` if no item has a
     /// TTL.
     next_expiry_us: Option<u64>,
@@ -180,7 +180,7 @@ impl ExpirySweep {
 
 impl RaftGroups {
     /// Queries the store for expired items, if any are expected.
-    pub(super) fn tick_expiry(&mut self) {
+    pub(crate) fn tick_expiry(&mut self) {
         let (now_ms, now_us) = (self.ctx.now_ms(), self.ctx.time_us);
         let sweep = &mut self.ctx.expiry_sweep;
         if self.ctx.bootstrap_id == 0 || !sweep.is_due(now_ms, now_us) {
@@ -193,7 +193,7 @@ impl RaftGroups {
     }
 
     /// Reads each expired item that the store has reported, which makes its leader delete it.
-    pub(super) fn on_expiries_read(&mut self, reply: Result<StrictStoreReply, String>) {
+    pub(crate) fn on_expiries_read(&mut self, reply: Result<StrictStoreReply, String>) {
         let (now_ms, now_us) = (self.ctx.now_ms(), self.ctx.time_us);
         let expiries = match reply {
             Ok(StrictStoreReply::Expiries(expiries)) => expiries,

@@ -13,12 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{ItemKey, Partition};
 
-use super::context::{GroupContext, Job, PendingRequest};
-use super::group::{RaftGroup, send_responses};
-use super::requests::{generate_request_id, reject};
-use super::response_queue::{PendingResponse, ReadRound};
 use crate::entry::Index;
 use crate::evaluate::Evaluation;
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::group::{RaftGroup, send_responses};
+use crate::groups::requests::response_queue::{PendingResponse, ReadRound};
+use crate::groups::requests::{generate_request_id, reject};
 use crate::request::{
     Item, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind, Response,
     StrictRequestId, Version,
@@ -38,7 +38,7 @@ const MAX_TRACKED_COORDINATORS: usize = 4_096;
 
 /// A leader's volatile state about write intents and their coordinators.
 #[derive(Debug, Default)]
-pub(super) struct IntentTracker {
+pub(crate) struct IntentTracker {
     /// The intents that block requests or are overdue, by item.
     blocking: BTreeMap<ItemKey, BlockingIntent>,
     /// The time of the last coordinator heartbeat, for each transaction whose record is in this
@@ -76,7 +76,7 @@ struct PendingScan {
 /// The purpose of a request that one Raft group sent to another, with the state needed to handle
 /// the response.
 #[derive(Debug)]
-pub(super) enum InternalRequest {
+pub(crate) enum InternalRequest {
     /// A transaction status query for a read that encountered an intent at `group_version`.
     StatusForRead {
         epoch: u64,
@@ -166,7 +166,7 @@ fn status_request(txn: &TransactionAttempt, requester: StatusRequester) -> Reque
 impl RaftGroup {
     /// Returns true if the request is a blocked writer's status query, and the transaction's
     /// coordinator has timed out.
-    pub(super) fn coordinator_timed_out(&mut self, ctx: &GroupContext, kind: &RequestKind) -> bool {
+    pub(crate) fn coordinator_timed_out(&mut self, ctx: &GroupContext, kind: &RequestKind) -> bool {
         match kind {
             RequestKind::TransactionStep(step) => match &**step {
                 TransactionStep::QueryStatus { txn, requester } => {
@@ -179,7 +179,7 @@ impl RaftGroup {
     }
 
     /// Serves a read of an item with a write intent, by querying the transaction's status.
-    pub(super) fn read_through_intent(
+    pub(crate) fn read_through_intent(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,
@@ -214,7 +214,7 @@ impl RaftGroup {
 
     /// Handles a step that evaluation requires before the request can proceed. Returns the request
     /// if it can be evaluated again now, and `None` if it was queued or is finished.
-    pub(super) fn handle_prerequisite(
+    pub(crate) fn handle_prerequisite(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,
@@ -247,7 +247,7 @@ impl RaftGroup {
     }
 
     /// Starts resolving a blocking or overdue intent, and queues the blocked request, if any.
-    pub(super) fn wait_for_intent(
+    pub(crate) fn wait_for_intent(
         &mut self,
         ctx: &mut GroupContext,
         key: &ItemKey,
@@ -287,7 +287,7 @@ impl RaftGroup {
 
     /// Polls the status of intents that are still blocking, and rejects blocked requests whose
     /// deadline has passed.
-    pub(super) fn tick_intents(&mut self, ctx: &mut GroupContext) {
+    pub(crate) fn tick_intents(&mut self, ctx: &mut GroupContext) {
         let now_ms = ctx.now_ms();
         let mut due = Vec::new();
         for (key, blocking) in &mut self.intents.blocking {
@@ -304,7 +304,7 @@ impl RaftGroup {
     }
 
     /// Handles the response to an internal request.
-    pub(super) fn on_internal_response(
+    pub(crate) fn on_internal_response(
         &mut self,
         ctx: &mut GroupContext,
         internal: InternalRequest,
@@ -378,7 +378,7 @@ impl RaftGroup {
     /// Completes a scan whose page may contain write intents. The transactions in `committed`
     /// committed before the page was read. Any other transaction is queried: if it is undecided, it
     /// was also undecided during the read; if it has committed, the scan is repeated.
-    pub(super) fn resolve_scan_intents(
+    pub(crate) fn resolve_scan_intents(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use kinfold_causality::id::{NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
-use super::RaftGroups;
 use super::bootstrap::{BootstrapMessage, OutgoingMessages};
-use super::group::RaftGroup;
 use crate::entry::{Command, Index, Member, Membership, Term};
+use crate::groups::RaftGroups;
+use crate::groups::group::RaftGroup;
 use crate::storage::StoredGroup;
 use crate::well_formed::{MAX_MEMBERS, in_range};
 
@@ -52,7 +52,7 @@ pub struct UnderReplicated {
 
 /// The state of the running status check, and the result of the last one.
 #[derive(Debug, Default)]
-pub(super) struct StatusChecks {
+pub(crate) struct StatusChecks {
     /// The id of the most recently started status check.
     last_started: u64,
     last_finished: u64,
@@ -64,7 +64,7 @@ pub(super) struct StatusChecks {
 
 impl ReplicaReport {
     /// Returns true if the log position and the membership are within bounds.
-    pub(super) fn is_well_formed(&self) -> bool {
+    pub(crate) fn is_well_formed(&self) -> bool {
         let lists = [&self.voters, &self.outgoing_voters, &self.witnesses];
         in_range(&[self.last_log.0, self.last_log.1])
             && lists.iter().all(|list| list.len() <= MAX_MEMBERS)
@@ -139,7 +139,7 @@ fn is_quorum(
 type ReportedReplica<'h> = (&'h Member, &'h ReplicaReport);
 
 /// Returns the members that reported a replica of the group, with their reports.
-pub(super) fn replicas_of(
+pub(crate) fn replicas_of(
     group: Partition,
     reports_by_member: &BTreeMap<Member, Vec<ReplicaReport>>,
 ) -> Vec<ReportedReplica<'_>> {
@@ -175,7 +175,7 @@ fn possible_memberships<'h>(replicas: &[ReportedReplica<'h>]) -> Vec<&'h Replica
 }
 
 /// Returns true if these replicas form a quorum and at least one has full state.
-pub(super) fn is_group_available(replicas: &[ReportedReplica<'_>]) -> bool {
+pub(crate) fn is_group_available(replicas: &[ReportedReplica<'_>]) -> bool {
     let is_present = |member: &Member| replicas.iter().any(|(other, _)| *other == member);
     let has_items = replicas.iter().any(|(_, report)| report.has_full_state);
     has_items && newest_report(replicas).is_some_and(|newest| newest.has_quorum(is_present))
@@ -226,7 +226,7 @@ fn assess_partition(
 
 impl RaftGroups {
     /// Returns a report for each local replica, sorted by partition.
-    pub(super) fn replica_reports(&self) -> Vec<ReplicaReport> {
+    pub(crate) fn replica_reports(&self) -> Vec<ReplicaReport> {
         let groups = self.groups.values();
         let running = groups.filter(|group| !group.is_leaving && !group.raft.is_removed());
         let dormant = self.dormant_groups.values().map(ReplicaReport::from_stored);
@@ -243,7 +243,7 @@ impl RaftGroups {
     }
 
     /// Requests replica reports from all live peers, unless a status check is already running.
-    pub(super) fn start_status_check(&mut self) {
+    pub(crate) fn start_status_check(&mut self) {
         if self.status_checks.last_started > self.status_checks.last_finished {
             return;
         }
@@ -263,7 +263,7 @@ impl RaftGroups {
     }
 
     /// Responds to a peer's status request with the local replica reports.
-    pub(super) fn on_status_request(&mut self, from: NodeId, check_id: u64) {
+    pub(crate) fn on_status_request(&mut self, from: NodeId, check_id: u64) {
         let response = BootstrapMessage::StatusResponse {
             check_id,
             bootstrap_id: self.ctx.bootstrap_id,
@@ -274,7 +274,7 @@ impl RaftGroups {
     }
 
     /// Records a peer's replica reports for the running status check.
-    pub(super) fn on_status_response(
+    pub(crate) fn on_status_response(
         &mut self,
         from: Member,
         check_id: u64,
@@ -289,7 +289,7 @@ impl RaftGroups {
     }
 
     /// Completes the status check once all live peers have responded or the deadline has passed.
-    pub(super) fn try_finish_status_check(&mut self) {
+    pub(crate) fn try_finish_status_check(&mut self) {
         let checks = &mut self.status_checks;
         let down = &self.ctx.down_nodes;
         let has_timed_out = self.ctx.now.monotonic_ms >= checks.deadline_ms;
@@ -312,7 +312,7 @@ impl RaftGroups {
         self.status_checks.last_finished = self.status_checks.last_started;
     }
 
-    /// Returns the id of the status check that [`Event::CheckStatus`](super::Event::CheckStatus)
+    /// Returns the id of the status check that [`Event::CheckStatus`](crate::groups::Event::CheckStatus)
     /// started or joined.
     pub fn last_status_check(&self) -> u64 {
         self.status_checks.last_started

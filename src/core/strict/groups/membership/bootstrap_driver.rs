@@ -6,10 +6,10 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use super::bootstrap::{
     self, Bootstrap, BootstrapDecision, BootstrapEnv, OutgoingMessages, TargetLayout,
 };
-use super::context::Job;
-use super::group::RaftGroup;
-use super::{Message, NodeId, RaftGroups};
 use crate::entry::Member;
+use crate::groups::context::Job;
+use crate::groups::group::RaftGroup;
+use crate::groups::{Message, NodeId, RaftGroups};
 use crate::request::Rejection;
 use crate::storage::{StrictStoreReply, StrictStoreRequest};
 
@@ -27,7 +27,7 @@ const MISMATCH_GRACE_MS: u64 = 10_000;
 
 /// A peer whose bootstrap id differs from this node's.
 #[derive(Debug)]
-pub(super) struct MismatchedPeer {
+pub(crate) struct MismatchedPeer {
     since_ms: u64,
     /// When this node last sent its bootstrap decision to the peer.
     last_notified_ms: Option<u64>,
@@ -36,7 +36,7 @@ pub(super) struct MismatchedPeer {
 
 impl RaftGroups {
     /// Handles a change of the cluster layout.
-    pub(super) fn on_layout_changed(&mut self, target_layout: TargetLayout, is_first_seed: bool) {
+    pub(crate) fn on_layout_changed(&mut self, target_layout: TargetLayout, is_first_seed: bool) {
         self.ctx.partitions = target_layout.primaries.len() as u32;
         self.bootstrap.set_target_layout(self.ctx.now_ms(), target_layout);
         self.ctx.needs_membership_check = true;
@@ -45,7 +45,7 @@ impl RaftGroups {
     }
 
     /// Starts a bootstrap Paxos round if one is due.
-    pub(super) fn tick_bootstrap(&mut self) {
+    pub(crate) fn tick_bootstrap(&mut self) {
         let now_ms = self.ctx.now_ms();
         let has_unapplied_bootstrap = self.has_unapplied_bootstrap()
             && self.pending_bootstrap_writes == 0
@@ -65,7 +65,7 @@ impl RaftGroups {
 
     /// Handles a message from a bootstrapped peer before this node knows the decision. Schedules an
     /// immediate Paxos round to learn it, and buffers the rest of the message.
-    pub(super) fn on_early_message(&mut self, from: NodeId, mut message: Message) {
+    pub(crate) fn on_early_message(&mut self, from: NodeId, mut message: Message) {
         let now_ms = self.ctx.now_ms();
         self.on_bootstrap_messages(from, std::mem::take(&mut message.bootstrap));
         self.with_bootstrap(|bootstrap, _, _| bootstrap.expedite_round(now_ms));
@@ -76,7 +76,7 @@ impl RaftGroups {
 
     /// Runs `callback` on the bootstrap state machine, and sends the resulting messages once its
     /// state is durable.
-    pub(super) fn with_bootstrap(
+    pub(crate) fn with_bootstrap(
         &mut self,
         callback: impl FnOnce(&mut Bootstrap, &mut dyn FnMut() -> u64, &mut OutgoingMessages),
     ) {
@@ -112,7 +112,7 @@ impl RaftGroups {
         decision.version_offset
     }
 
-    pub(super) fn on_bootstrap_messages(
+    pub(crate) fn on_bootstrap_messages(
         &mut self,
         from: NodeId,
         messages: Vec<bootstrap::BootstrapMessage>,
@@ -154,7 +154,7 @@ impl RaftGroups {
     }
 
     /// Handles the completion or failure of writing the bootstrap record.
-    pub(super) fn on_bootstrap_persisted(
+    pub(crate) fn on_bootstrap_persisted(
         &mut self,
         messages: OutgoingMessages,
         reply: Result<StrictStoreReply, String>,
@@ -188,7 +188,7 @@ impl RaftGroups {
 
     /// Activates the latest bootstrap decision, and processes the messages and requests that were
     /// waiting for it.
-    pub(super) fn start_groups(&mut self) {
+    pub(crate) fn start_groups(&mut self) {
         self.ctx.set_bootstrap(self.bootstrap.decision());
         for (received_ms, from, mut message) in std::mem::take(&mut self.early_messages) {
             message.reduce_timeouts(self.ctx.now_ms() - received_ms);
@@ -198,7 +198,7 @@ impl RaftGroups {
     }
 
     /// Handles a message from a peer with a different bootstrap id.
-    pub(super) fn on_bootstrap_mismatch(&mut self, from: NodeId, bootstrap_id: u64) {
+    pub(crate) fn on_bootstrap_mismatch(&mut self, from: NodeId, bootstrap_id: u64) {
         if bootstrap_id == 0 {
             return;
         }

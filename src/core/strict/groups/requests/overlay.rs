@@ -21,13 +21,13 @@ use crate::request::{Item, StrictRequestId, Version};
 const MAX_OVERLAY_BYTES: usize = 32 << 20;
 
 /// The log index of a write and the resulting item, which is `None` after a delete.
-pub(super) type OverlayItem = (Index, Option<Item>);
+pub(crate) type OverlayItem = (Index, Option<Item>);
 
 /// The writes to each item in log order, with their indexes and versions.
 type WritesByKey = BTreeMap<ItemKey, Vec<(Index, Version, Arc<Write>)>>;
 
 #[derive(Debug, Default)]
-pub(super) struct WriteOverlay {
+pub(crate) struct WriteOverlay {
     /// The offsets between log indexes and item versions, each with the index from which it
     /// applies.
     version_offsets: Vec<(Index, u64)>,

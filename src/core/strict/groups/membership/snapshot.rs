@@ -21,13 +21,13 @@ use std::sync::Arc;
 use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use super::context::{GroupContext, Job, PendingCommit};
-use super::derived::PendingDerivations;
-use super::drop_table::GroupPurge;
-use super::group::RaftGroup;
-use super::messages::SnapshotMessage;
-use super::overlay::WriteOverlay;
 use crate::entry::{Entry, Index};
+use crate::groups::context::{GroupContext, Job, PendingCommit};
+use crate::groups::features::derived::PendingDerivations;
+use crate::groups::features::drop_table::GroupPurge;
+use crate::groups::group::RaftGroup;
+use crate::groups::messages::SnapshotMessage;
+use crate::groups::requests::overlay::WriteOverlay;
 use crate::raft;
 use crate::storage::{
     GroupState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate, StrictStoreReply,
@@ -36,9 +36,9 @@ use crate::storage::{
 
 /// How many groups of a node receive snapshots concurrently. Enough to transfer many small groups
 /// within seconds, without filling the disk queues.
-pub(super) const MAX_CONCURRENT_SNAPSHOTS: usize = 8;
+pub(crate) const MAX_CONCURRENT_SNAPSHOTS: usize = 8;
 /// The size of a snapshot page: a few milliseconds of disk or network time.
-pub(super) const SNAPSHOT_PAGE_BYTES: usize = 256 << 10;
+pub(crate) const SNAPSHOT_PAGE_BYTES: usize = 256 << 10;
 /// How many items of a discarded replica are deleted per store commit.
 const DELETE_BATCH_SIZE: usize = 500;
 /// The size limit of committed entries buffered while waiting for a page. Above it, the entries are
@@ -65,7 +65,7 @@ enum SnapshotStep {
 
 /// The receiver's state of a snapshot transfer.
 #[derive(Debug)]
-pub(super) struct SnapshotTransfer {
+pub(crate) struct SnapshotTransfer {
     /// The data still missing once all in-flight commits complete, or `None` if they complete the
     /// replica.
     missing: Option<MissingState>,
@@ -426,7 +426,7 @@ impl RaftGroup {
 
     /// Picks the live replica to fetch from: first the leader, then each other member in turn.
     /// Returns `None` if all are down.
-    pub(super) fn choose_source_replica(
+    pub(crate) fn choose_source_replica(
         &self,
         ctx: &GroupContext,
         failed_attempts: usize,

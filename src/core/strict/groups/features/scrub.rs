@@ -2,7 +2,7 @@
 //!
 //! Otherwise a row that is never read could become corrupt on one replica after another until it is
 //! lost. Each node slowly and repeatedly reads all its strict rows, and passes corrupt ones to
-//! [`row_repair`](super::row_repair).
+//! [`row_repair`](crate::groups::membership::row_repair).
 //!
 //! Guarantees: a healthy group is not woken, so an idle cluster still sends no messages.
 
@@ -10,8 +10,8 @@ use std::ops::Bound;
 
 use kinfold_causality::id::{ItemKey, Partition};
 
-use super::RaftGroups;
-use super::context::Job;
+use crate::groups::RaftGroups;
+use crate::groups::context::Job;
 use crate::storage::{StrictStoreReply, StrictStoreRequest};
 
 /// The interval between scrub batches, in milliseconds. A batch has up to a thousand rows, so a
@@ -20,7 +20,7 @@ const SCRUB_INTERVAL_MS: u64 = 2_000;
 
 /// The position and timer of a node's background scrub.
 #[derive(Debug, Default)]
-pub(super) struct ScrubProgress {
+pub(crate) struct ScrubProgress {
     /// The group scrubbed last, and the key after which it has more rows.
     cursor: Option<(Partition, Option<ItemKey>)>,
     /// When the next batch is due, even if the store never replies to the previous one.
@@ -29,7 +29,7 @@ pub(super) struct ScrubProgress {
 
 impl RaftGroups {
     /// Starts the next scrub batch if it is due.
-    pub(super) fn tick_scrub(&mut self) {
+    pub(crate) fn tick_scrub(&mut self) {
         let now_ms = self.ctx.now_ms();
         if now_ms < self.scrub.due_ms {
             return;
@@ -61,7 +61,7 @@ impl RaftGroups {
 
     /// Starts repairs for the corrupt rows in a scrub batch. If the read failed, the scrub moves to
     /// the next group.
-    pub(super) fn on_scrubbed(
+    pub(crate) fn on_scrubbed(
         &mut self,
         group: Partition,
         reply: Result<StrictStoreReply, String>,

@@ -10,11 +10,11 @@
 
 use kinfold_causality::id::TableId;
 
-use super::context::{GroupContext, Job, PendingRequest};
-use super::group::{RaftGroup, send_responses};
-use super::requests::reject;
-use super::response_queue::PendingResponse;
 use crate::entry::{Change, Command};
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::group::{RaftGroup, send_responses};
+use crate::groups::requests::reject;
+use crate::groups::requests::response_queue::PendingResponse;
 use crate::request::{
     ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, ItemAfterChange, Rejection,
     RequestKind, Response, Version, size_bytes,
@@ -24,7 +24,7 @@ use crate::transactions::intent::is_intent;
 
 impl RaftGroup {
     /// Handles a change feed request.
-    pub(super) fn read_changes(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+    pub(crate) fn read_changes(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
         let RequestKind::ReadChanges(query) = &pending.request.kind else {
             return;
         };

@@ -18,12 +18,12 @@ use std::ops::Bound;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use super::RaftGroups;
-use super::context::{GroupContext, Job};
-use super::group::RaftGroup;
-use super::messages::SnapshotMessage;
-use super::snapshot::SNAPSHOT_PAGE_BYTES;
 use crate::entry::{Command, Entry, Index};
+use crate::groups::RaftGroups;
+use crate::groups::context::{GroupContext, Job};
+use crate::groups::group::RaftGroup;
+use crate::groups::membership::snapshot::SNAPSHOT_PAGE_BYTES;
+use crate::groups::messages::SnapshotMessage;
 use crate::storage::{SnapshotCursor, SnapshotPage, StrictStoreReply, StrictStoreRequest};
 
 /// The interval between audited pages, in milliseconds. Each member reads and sends the page, which
@@ -43,7 +43,7 @@ type RowMismatch = (NodeId, ItemKey);
 
 /// The progress of a node's replica consistency check.
 #[derive(Debug)]
-pub(super) struct ReplicaAudit {
+pub(crate) struct ReplicaAudit {
     /// The group being audited, and the key after which its next page starts.
     cursor: (Partition, Option<ItemKey>),
     due_ms: u64,
@@ -69,7 +69,7 @@ impl Default for ReplicaAudit {
 
 /// The leader's state while comparing one page of rows across replicas.
 #[derive(Debug)]
-pub(super) struct PageComparison {
+pub(crate) struct PageComparison {
     /// The log index at which the rows are compared.
     log_index: Index,
     /// The keys changed after `log_index`, which are excluded from the comparison.
@@ -180,7 +180,7 @@ impl RaftGroup {
 
 impl RaftGroups {
     /// Runs the next step of the replica audit if it is due.
-    pub(super) fn tick_audit(&mut self) {
+    pub(crate) fn tick_audit(&mut self) {
         let now_ms = self.ctx.now_ms();
         if now_ms < self.audit.due_ms {
             return;
@@ -263,7 +263,7 @@ impl RaftGroups {
     }
 
     /// Handles the audit page read from the local store.
-    pub(super) fn on_audit_page_read(
+    pub(crate) fn on_audit_page_read(
         &mut self,
         (partition, rpc_id): (Partition, u64),
         reply: Result<StrictStoreReply, String>,

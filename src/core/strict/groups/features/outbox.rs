@@ -6,11 +6,11 @@
 
 use kinfold_causality::id::{ItemKey, Partition};
 
-use super::context::{GroupContext, Job};
-use super::group::RaftGroup;
 use super::intents::InternalRequest;
 use crate::derived::outbox::{DeliveryPass, OutboxRecord, watermark_key};
 use crate::derived::{IndexTask, index};
+use crate::groups::context::{GroupContext, Job};
+use crate::groups::group::RaftGroup;
 use crate::request::{
     RangeScan, RangeScanPage, Request, RequestAttempt, RequestKind, Response, ScanProjection,
 };
@@ -30,7 +30,7 @@ const PAGE_BYTES: u32 = 256 << 10;
 
 /// A leader's schedule and progress for delivering its outbox.
 #[derive(Debug, Default)]
-pub(super) struct OutboxDelivery {
+pub(crate) struct OutboxDelivery {
     /// When the next pass is due, or `None` if no records have been added since the last pass
     /// began.
     due_ms: Option<u64>,
@@ -77,7 +77,7 @@ impl OutboxDelivery {
 
 impl RaftGroup {
     /// Starts an outbox delivery pass if one is due.
-    pub(super) fn tick_outbox(&mut self, ctx: &mut GroupContext) {
+    pub(crate) fn tick_outbox(&mut self, ctx: &mut GroupContext) {
         let now_ms = ctx.now_ms();
         if self.outbox.due_ms().is_none_or(|due_ms| now_ms < due_ms) {
             return;
@@ -98,7 +98,7 @@ impl RaftGroup {
     }
 
     /// Sends a page of outbox records that the store has read, or ends the pass if the read failed.
-    pub(super) fn on_outbox_page_read(
+    pub(crate) fn on_outbox_page_read(
         &mut self,
         ctx: &mut GroupContext,
         (job, epoch): (u64, u64),
@@ -146,7 +146,7 @@ impl RaftGroup {
     }
 
     /// Handles a destination's response to an outbox delivery, or its timeout.
-    pub(super) fn on_outbox_response(
+    pub(crate) fn on_outbox_response(
         &mut self,
         ctx: &mut GroupContext,
         to: Partition,

@@ -9,18 +9,18 @@
 
 use std::collections::BTreeMap;
 
-use super::context::GroupContext;
-use super::group::RaftGroup;
-use super::requests::DEDUP_EXPIRY_INTERVAL_US;
-use super::{ControlMessage, RaftGroups};
 use crate::entry::DedupRecord;
 use crate::evaluate::DEDUP_RETENTION_US;
+use crate::groups::context::GroupContext;
+use crate::groups::group::RaftGroup;
+use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
+use crate::groups::{ControlMessage, RaftGroups};
 use crate::request::WriteOutcome;
 
 /// The size limit of a node's deduplication records. The store deletes expired ones gradually and
 /// may hold twice as much, 1 GiB. Records from before startup are not counted; they expire once
 /// overdue, when their group has a leader.
-pub(super) const MAX_DEDUP_BYTES: usize = 512 << 20;
+pub(crate) const MAX_DEDUP_BYTES: usize = 512 << 20;
 /// The size of a deduplication record excluding its value, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 96;
 /// The width of the time buckets in which records are counted, in microseconds. A group has at most
@@ -36,7 +36,7 @@ const CHECK_INTERVAL_MS: u64 = 1_000;
 
 /// The size of a group's deduplication records, per time bucket and in total.
 #[derive(Debug, Default)]
-pub(super) struct DedupUsage {
+pub(crate) struct DedupUsage {
     buckets: BTreeMap<u64, usize>,
     bytes: usize,
 }
@@ -87,7 +87,7 @@ impl DedupUsage {
 impl RaftGroups {
     /// Expires the oldest deduplication records if they are overdue or exceed the node's size
     /// limit.
-    pub(super) fn enforce_dedup_limits(&mut self) {
+    pub(crate) fn enforce_dedup_limits(&mut self) {
         let now_ms = self.ctx.now_ms();
         if now_ms < self.next_dedup_check_ms {
             return;

@@ -10,11 +10,11 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use kinfold_causality::id::ItemKey;
 
-use super::context::{GroupContext, Job, PendingRequest};
-use super::group::RaftGroup;
-use super::{Effect, RaftGroups};
 use crate::entry::DedupRecord;
 use crate::evaluate::{OperationResult, OperationRun};
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::group::RaftGroup;
+use crate::groups::{Effect, RaftGroups};
 use crate::request::Item;
 
 /// An operation for the runtime to run in a data type module.
@@ -31,7 +31,7 @@ pub struct OperationCall {
 
 /// A request together with the stored state needed to evaluate it.
 #[derive(Debug)]
-pub(super) struct LoadedRequest {
+pub(crate) struct LoadedRequest {
     pub pending: PendingRequest,
     /// The item as read from the store.
     pub stored_item: Option<Item>,
@@ -51,7 +51,7 @@ impl LoadedRequest {
 impl RaftGroup {
     /// Runs the request's operation in the module, or queues it behind the item's running
     /// operation.
-    pub(super) fn run_operation(
+    pub(crate) fn run_operation(
         &mut self,
         ctx: &mut GroupContext,
         loaded: LoadedRequest,
@@ -77,7 +77,7 @@ impl RaftGroup {
     }
 
     /// Evaluates a request with its module result, and starts the item's next queued operation.
-    pub(super) fn on_operation_result(
+    pub(crate) fn on_operation_result(
         &mut self,
         ctx: &mut GroupContext,
         epoch: u64,
@@ -113,7 +113,7 @@ impl RaftGroup {
 
 impl RaftGroups {
     /// Passes the result of a module call to the group that requested it.
-    pub(super) fn on_operation_finished(&mut self, job: u64, result: OperationResult) {
+    pub(crate) fn on_operation_finished(&mut self, job: u64, result: OperationResult) {
         if let Some(Job::RunOperation { epoch, base_version, loaded }) = self.ctx.jobs.remove(&job)
         {
             let partition = loaded.pending.request.partition;
