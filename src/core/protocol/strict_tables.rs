@@ -22,7 +22,7 @@ use kinfold_strict::groups::{
 use kinfold_strict::request::{
     Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
 };
-use kinfold_strict::storage::{StoredNode, StrictStoreReply};
+use kinfold_strict::storage::{StorageError, StorageResult, StoredNode, StrictStoreReply};
 
 use crate::effect::{
     Effect, ModuleResponse, RequestId, StoreError, StoreReply, StoreRequest, StoreResult,
@@ -303,13 +303,13 @@ impl StrictTables {
 
     /// Passes a store result to the Raft groups.
     pub fn on_stored(&mut self, io: &mut Io<'_>, job: u64, reply: StoreResult) {
-        let reply: Result<StrictStoreReply, String> = match reply {
+        let reply: StorageResult = match reply {
             Ok(StoreReply::Strict(reply)) => Ok(reply),
             Ok(other) => unreachable!("unexpected reply to a strict store request: {other:?}"),
             Err(corruption @ StoreError::Corrupt(_)) => {
                 Ok(StrictStoreReply::Unreadable(corruption.to_string()))
             }
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(StorageError::Failed(error.to_string())),
         };
         self.step(io, Event::StoreReply { job, reply });
     }

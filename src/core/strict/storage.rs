@@ -21,7 +21,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::derived::ActiveDerivations;
 use crate::entry::{Change, DedupRecord, Entry, Index, Member, Membership, TableDrop, Term, Write};
-use crate::request::{ChangeBatch, Item, RangeScan, RangeScanPage, StrictRequestId, Version};
+use crate::request::{
+    ChangeBatch, Item, RangeScan, RangeScanPage, Rejection, StrictRequestId, Version,
+};
 
 /// A member's current term and vote, which must survive restarts (thesis §3.8).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
@@ -332,6 +334,27 @@ pub enum StrictStoreRequest {
     /// Needs no log entry.
     CollectGarbage,
 }
+
+/// Why a [`StrictStoreRequest`] failed. Each variant carries the store's error message.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum StorageError {
+    /// The request hit corrupt data that row repair does not cover. The Raft groups derive this from
+    /// [`StrictStoreReply::Unreadable`], which is how a store reports corruption.
+    #[error("{0}")]
+    Corrupt(String),
+    /// The store could not execute the request, for example because the disk is full.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<StorageError> for Rejection {
+    fn from(error: StorageError) -> Self {
+        Rejection::Storage(error.to_string())
+    }
+}
+
+/// The outcome of a [`StrictStoreRequest`].
+pub type StorageResult = Result<StrictStoreReply, StorageError>;
 
 /// The store's reply to a [`StrictStoreRequest`].
 #[derive(Clone, PartialEq, Eq, Debug)]

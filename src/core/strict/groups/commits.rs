@@ -14,7 +14,7 @@ use kinfold_causality::id::Partition;
 use super::context::{GroupContext, Job, PendingCommit};
 use super::group::RaftGroup;
 use crate::entry::Entry;
-use crate::storage::{Commit, StrictStoreReply, StrictStoreRequest};
+use crate::storage::{Commit, StorageError, StorageResult, StrictStoreRequest};
 
 /// The delay before failed store commits are retried, in milliseconds. A full disk does not recover
 /// faster, and the other members continue meanwhile.
@@ -28,7 +28,7 @@ pub(crate) struct CommitPipeline {
     in_flight: usize,
     /// When failed commits are retried, or `None` if none has failed.
     pub retry_ms: Option<u64>,
-    error: String,
+    error: Option<StorageError>,
     /// The first failed commit and all later ones, by sequence number.
     retry_queue: BTreeMap<u64, Box<PendingCommit>>,
 }
@@ -66,9 +66,9 @@ impl RaftGroup {
 
     /// Returns the store's error if it is failing and this member is the only voter, so that no
     /// other member can take over.
-    pub fn blocking_store_error(&self) -> Option<String> {
+    pub fn blocking_store_error(&self) -> Option<StorageError> {
         let is_sole_voter = self.raft.members().voters.len() == 1;
-        (is_sole_voter && self.is_store_failing()).then(|| self.commits.error.clone())
+        self.commits.error.as_ref().filter(|_| is_sole_voter && self.is_store_failing()).cloned()
     }
 
     /// Handles the completion or failure of a store commit.
@@ -76,13 +76,13 @@ impl RaftGroup {
         &mut self,
         ctx: &mut GroupContext,
         batch: Box<PendingCommit>,
-        reply: Result<StrictStoreReply, String>,
+        reply: StorageResult,
     ) {
         self.commits.in_flight -= 1;
         if let Err(error) = reply {
             if self.commits.retry_ms.is_none() {
                 ctx.report_store_error(&error);
-                self.commits.error = error;
+                self.commits.error = Some(error);
                 self.commits.retry_ms = Some(ctx.now_ms() + COMMIT_RETRY_DELAY_MS);
                 self.raft.transfer_leadership(ctx.now_ms(), None, &mut self.actions);
             }

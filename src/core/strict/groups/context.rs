@@ -26,7 +26,7 @@ use crate::derived::Derivation;
 use crate::entry::{DedupRecord, Index, Member};
 use crate::raft;
 use crate::request::{self, Item, Request, Response, StrictRequestId, Version};
-use crate::storage::{Commit, StrictStoreReply, StrictStoreRequest};
+use crate::storage::{Commit, StorageError, StrictStoreReply, StrictStoreRequest};
 use crate::transactions::{TransactionAttempt, TransactionRecord};
 
 /// How many forwarded requests a node remembers to detect network duplicates. Duplicates arrive
@@ -482,7 +482,7 @@ impl GroupContext {
     }
 
     /// Logs a store failure, at most once per [`STORE_ERROR_LOG_INTERVAL_MS`].
-    pub fn report_store_error(&mut self, error: &str) {
+    pub fn report_store_error(&mut self, error: &StorageError) {
         let now_ms = self.now_ms();
         if now_ms >= self.next_store_error_log_ms {
             self.next_store_error_log_ms = now_ms + STORE_ERROR_LOG_INTERVAL_MS;

@@ -70,7 +70,7 @@ use crate::entry::Member;
 use crate::evaluate::OperationResult;
 use crate::raft::Raft;
 use crate::request::{Rejection, Request, Response};
-use crate::storage::{StoredGroup, StoredNode, StrictStoreReply, StrictStoreRequest};
+use crate::storage::{StorageResult, StoredGroup, StoredNode, StrictStoreRequest};
 use clocks::ClusterClock;
 use context::{GroupContext, Job, PendingRequest, RequestSender};
 use features::audit::ReplicaAudit;
@@ -99,7 +99,7 @@ pub enum Event {
     /// The transport could not send a message, so the peer certainly did not receive it.
     Undelivered { to: NodeId, message: Message },
     /// The store has completed a request.
-    StoreReply { job: u64, reply: Result<StrictStoreReply, String> },
+    StoreReply { job: u64, reply: StorageResult },
     /// A data type module has run an operation, or failed to.
     OperationFinished { job: u64, result: OperationResult },
     /// A peer stopped responding, or its connection broke.

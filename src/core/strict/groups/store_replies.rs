@@ -8,7 +8,7 @@ use super::messages::SnapshotMessage;
 use super::{MemberReply, RaftGroups};
 use crate::entry::Index;
 use crate::request::{Item, ItemAfterChange, Rejection, Response, Version};
-use crate::storage::StrictStoreReply;
+use crate::storage::{StorageError, StorageResult, StrictStoreReply};
 use crate::transactions::intent;
 
 impl Job {
@@ -26,12 +26,12 @@ impl Job {
     }
 
     /// Returns the reply to use when a job hits corrupt data other than item rows.
-    fn reply_for_corruption(&self, reason: String) -> Result<StrictStoreReply, String> {
+    fn reply_for_corruption(&self, reason: String) -> StorageResult {
         match self {
             // Treat corrupt log entries as compacted, so that the follower gets a snapshot.
             Job::FetchEntries { .. } => Ok(StrictStoreReply::Entries(Vec::new())),
             Job::ReadOutbox { .. } => Ok(StrictStoreReply::Unreadable(reason)),
-            _ => Err(reason),
+            _ => Err(StorageError::Corrupt(reason)),
         }
     }
 
@@ -63,11 +63,7 @@ fn items_in_reply(reply: &mut StrictStoreReply) -> Vec<&mut Item> {
 impl RaftGroups {
     /// Handles a store reply: raises item versions in forcibly reconfigured groups, diverts
     /// corruption to row repair, and dispatches the rest.
-    pub(super) fn on_store_reply(
-        &mut self,
-        job_id: u64,
-        mut reply: Result<StrictStoreReply, String>,
-    ) {
+    pub(super) fn on_store_reply(&mut self, job_id: u64, mut reply: StorageResult) {
         let Some(job) = self.ctx.jobs.remove(&job_id) else {
             return;
         };
@@ -89,7 +85,7 @@ impl RaftGroups {
     }
 
     /// Dispatches a store reply to the handler of its job.
-    fn on_job_done(&mut self, id: u64, job: Job, reply: Result<StrictStoreReply, String>) {
+    fn on_job_done(&mut self, id: u64, job: Job, reply: StorageResult) {
         match job {
             Job::Get { .. }
             | Job::Scan { .. }
@@ -153,12 +149,7 @@ impl RaftGroups {
 
     /// Passes log entries read from the store to Raft. After a failed read, the leader retries on
     /// its own.
-    fn on_entries(
-        &mut self,
-        group: Partition,
-        from: Index,
-        reply: Result<StrictStoreReply, String>,
-    ) {
+    fn on_entries(&mut self, group: Partition, from: Index, reply: StorageResult) {
         if let Ok(StrictStoreReply::Entries(entries)) = reply {
             self.with_group(group, |group, ctx| {
                 group.with_raft(ctx, |raft, now_ms, actions| {
@@ -216,7 +207,7 @@ impl RaftGroups {
     }
 
     /// Dispatches the store's reply for a client request.
-    fn on_client_read(&mut self, job_id: u64, job: Job, reply: Result<StrictStoreReply, String>) {
+    fn on_client_read(&mut self, job_id: u64, job: Job, reply: StorageResult) {
         match job {
             Job::Get { epoch, round, pending } => {
                 self.with_group(pending.request.partition, |group, ctx| {
@@ -242,7 +233,7 @@ impl RaftGroups {
             Job::StaleRead(pending) => {
                 let response = match reply {
                     Ok(reply) => Response::Item(intent::ignore_intent(reply.into_item().0)),
-                    Err(error) => Response::Rejected(Rejection::Storage(error)),
+                    Err(error) => Response::Rejected(error.into()),
                 };
                 self.ctx.respond(pending.sender, response);
             }
@@ -255,7 +246,7 @@ impl RaftGroups {
 fn on_page_read(
     ctx: &mut GroupContext,
     (group, to, rpc_id): (Partition, NodeId, u64),
-    reply: Result<StrictStoreReply, String>,
+    reply: StorageResult,
 ) {
     match reply {
         Ok(StrictStoreReply::SnapshotPage(page)) => {

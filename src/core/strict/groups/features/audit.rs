@@ -24,7 +24,9 @@ use crate::groups::context::{GroupContext, Job};
 use crate::groups::group::RaftGroup;
 use crate::groups::membership::snapshot::SNAPSHOT_PAGE_BYTES;
 use crate::groups::messages::SnapshotMessage;
-use crate::storage::{SnapshotCursor, SnapshotPage, StrictStoreReply, StrictStoreRequest};
+use crate::storage::{
+    SnapshotCursor, SnapshotPage, StorageResult, StrictStoreReply, StrictStoreRequest,
+};
 
 /// The interval between audited pages, in milliseconds. Each member reads and sends the page, which
 /// should be negligible next to client traffic.
@@ -266,7 +268,7 @@ impl RaftGroups {
     pub(crate) fn on_audit_page_read(
         &mut self,
         (partition, rpc_id): (Partition, u64),
-        reply: Result<StrictStoreReply, String>,
+        reply: StorageResult,
     ) {
         if let (Some(group), Ok(StrictStoreReply::SnapshotPage(page))) =
             (self.groups.get_mut(&partition), reply)

@@ -19,7 +19,7 @@ use crate::request::{
     ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, ItemAfterChange, Rejection,
     RequestKind, Response, Version, size_bytes,
 };
-use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 use crate::transactions::intent::is_intent;
 
 impl RaftGroup {
@@ -89,7 +89,7 @@ impl RaftGroup {
         ctx: &mut GroupContext,
         job: u64,
         (epoch, pending): (u64, PendingRequest),
-        reply: Result<StrictStoreReply, String>,
+        reply: StorageResult,
     ) {
         match (reply, &pending.request.kind) {
             _ if epoch != self.epoch => self.dispatch_request(ctx, pending),
@@ -103,7 +103,7 @@ impl RaftGroup {
                 reject(ctx, &pending, Rejection::CursorExpired)
             }
             (Ok(_), _) => {}
-            (Err(error), _) => reject(ctx, &pending, Rejection::Storage(error)),
+            (Err(error), _) => reject(ctx, &pending, error.into()),
         }
         self.overlay.end_read(job);
         self.execute_actions(ctx);

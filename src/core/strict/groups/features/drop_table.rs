@@ -22,9 +22,11 @@ use crate::groups::group::{RaftGroup, send_responses};
 use crate::groups::requests::response_queue::PendingResponse;
 use crate::groups::requests::{DEDUP_EXPIRY_INTERVAL_US, reject};
 use crate::request::{
-    RangeScan, RangeScanPage, Rejection, RequestKind, Response, ScanProjection, WriteOutcome,
+    RangeScan, RangeScanPage, RequestKind, Response, ScanProjection, WriteOutcome,
 };
-use crate::storage::{DroppedTables, StoredGroup, StrictStoreReply, StrictStoreRequest};
+use crate::storage::{
+    DroppedTables, StorageResult, StoredGroup, StrictStoreReply, StrictStoreRequest,
+};
 
 /// The item count and approximate key bytes that one log entry deletes: a millisecond or two of
 /// disk time.
@@ -138,7 +140,7 @@ impl RaftGroup {
         ctx: &mut GroupContext,
         job: u64,
         (epoch, table, pending): (u64, TableId, Option<PendingRequest>),
-        reply: Result<StrictStoreReply, String>,
+        reply: StorageResult,
     ) {
         match (reply, pending) {
             (_, pending) if epoch != self.epoch || !self.raft.can_serve() => {
@@ -149,7 +151,7 @@ impl RaftGroup {
             (Ok(StrictStoreReply::ScanPage(page)), pending) => {
                 self.propose_drop(ctx, table, pending, page)
             }
-            (Err(error), Some(pending)) => reject(ctx, &pending, Rejection::Storage(error)),
+            (Err(error), Some(pending)) => reject(ctx, &pending, error.into()),
             // After a failed background read, the purge is left to the next leader.
             (_, _) => {}
         }
@@ -296,7 +298,7 @@ impl RaftGroups {
     }
 
     /// Handles the result of a garbage collection pass, and schedules another unless it finished.
-    pub(crate) fn on_garbage_collected(&mut self, reply: Result<StrictStoreReply, String>) {
+    pub(crate) fn on_garbage_collected(&mut self, reply: StorageResult) {
         let purges = &mut self.ctx.purges;
         purges.is_gc_running = false;
         purges.needs_gc |= !matches!(reply, Ok(StrictStoreReply::Done));

@@ -17,7 +17,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use crate::groups::RaftGroups;
 use crate::groups::context::{Job, PendingRequest, RequestSender};
 use crate::request::{Item, Request, RequestAttempt, RequestKind, Version};
-use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 
 /// A TTL of up to this many microseconds is treated as a lock or lease, and is also measured on the
 /// monotonic clock. A failover extends such an item's lifetime by at most this much.
@@ -193,7 +193,7 @@ impl RaftGroups {
     }
 
     /// Reads each expired item that the store has reported, which makes its leader delete it.
-    pub(crate) fn on_expiries_read(&mut self, reply: Result<StrictStoreReply, String>) {
+    pub(crate) fn on_expiries_read(&mut self, reply: StorageResult) {
         let (now_ms, now_us) = (self.ctx.now_ms(), self.ctx.time_us);
         let expiries = match reply {
             Ok(StrictStoreReply::Expiries(expiries)) => expiries,

@@ -14,7 +14,7 @@ use crate::groups::group::RaftGroup;
 use crate::request::{
     RangeScan, RangeScanPage, Request, RequestAttempt, RequestKind, Response, ScanProjection,
 };
-use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 
 /// The minimum interval between the starts of two delivery passes, in milliseconds. Records written
 /// meanwhile share one read and one delete entry. A global index should lag by less than a second.
@@ -102,7 +102,7 @@ impl RaftGroup {
         &mut self,
         ctx: &mut GroupContext,
         (job, epoch): (u64, u64),
-        reply: Result<StrictStoreReply, String>,
+        reply: StorageResult,
     ) {
         match reply {
             _ if epoch != self.epoch => {}

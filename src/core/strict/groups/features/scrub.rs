@@ -12,7 +12,7 @@ use kinfold_causality::id::{ItemKey, Partition};
 
 use crate::groups::RaftGroups;
 use crate::groups::context::Job;
-use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 
 /// The interval between scrub batches, in milliseconds. A batch has up to a thousand rows, so a
 /// million rows take under an hour, with no noticeable effect on clients.
@@ -61,11 +61,7 @@ impl RaftGroups {
 
     /// Starts repairs for the corrupt rows in a scrub batch. If the read failed, the scrub moves to
     /// the next group.
-    pub(crate) fn on_scrubbed(
-        &mut self,
-        group: Partition,
-        reply: Result<StrictStoreReply, String>,
-    ) {
+    pub(crate) fn on_scrubbed(&mut self, group: Partition, reply: StorageResult) {
         let Ok(StrictStoreReply::CorruptRows { keys, resume_after }) = reply else {
             return;
         };

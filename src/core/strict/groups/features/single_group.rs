@@ -18,7 +18,7 @@ use crate::request::{
     Item, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId, Version,
     WriteOutcome,
 };
-use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::storage::{StorageError, StorageResult, StrictStoreRequest};
 use crate::transactions::intent::is_intent;
 use crate::transactions::{Transaction, TransactionAttempt, TransactionPart};
 
@@ -36,7 +36,7 @@ pub(crate) struct TransactionReads {
     /// The job ids of the store reads. The overlay retains later writes until all are released.
     read_jobs: Vec<u64>,
     outstanding_reads: usize,
-    error: Option<String>,
+    error: Option<StorageError>,
 }
 
 /// The writes and responses that result from evaluating a single-group transaction.
@@ -98,7 +98,7 @@ impl RaftGroup {
         &mut self,
         ctx: &mut GroupContext,
         (first_job, position): (u64, usize),
-        reply: Result<StrictStoreReply, String>,
+        reply: StorageResult,
     ) {
         let Some(state) = self.transaction_reads.get_mut(&first_job) else {
             return;
@@ -129,7 +129,7 @@ impl RaftGroup {
             return self.dispatch_request(ctx, pending);
         }
         if let Some(error) = state.error.or_else(|| self.blocking_store_error()) {
-            return reject(ctx, &pending, Rejection::Storage(error));
+            return reject(ctx, &pending, error.into());
         }
         let Some(transaction) = transaction_of(&pending) else {
             return;

@@ -11,7 +11,7 @@ use crate::groups::context::Job;
 use crate::groups::group::RaftGroup;
 use crate::groups::{Message, NodeId, RaftGroups};
 use crate::request::Rejection;
-use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::storage::{StorageResult, StrictStoreRequest};
 
 /// How many messages are buffered until this node learns the bootstrap decision, which takes
 /// milliseconds. Each may carry a value or two. Excess messages are dropped, and their senders
@@ -157,7 +157,7 @@ impl RaftGroups {
     pub(crate) fn on_bootstrap_persisted(
         &mut self,
         messages: OutgoingMessages,
-        reply: Result<StrictStoreReply, String>,
+        reply: StorageResult,
     ) {
         self.pending_bootstrap_writes -= 1;
         if let Err(error) = reply {

@@ -28,8 +28,8 @@ use crate::groups::features::drop_table::PurgeScheduler;
 use crate::groups::group::RaftGroup;
 use crate::request::Version;
 use crate::storage::{
-    Commit, GroupState, HardState, MissingState, SnapshotUpdate, StoredGroup, StrictStoreReply,
-    StrictStoreRequest,
+    Commit, GroupState, HardState, MissingState, SnapshotUpdate, StorageResult, StoredGroup,
+    StrictStoreReply, StrictStoreRequest,
 };
 use crate::well_formed::in_range;
 
@@ -326,7 +326,7 @@ impl RaftGroups {
     }
 
     /// Restarts the groups from the state that the store has reloaded.
-    pub(crate) fn on_groups_reloaded(&mut self, reply: Result<StrictStoreReply, String>) {
+    pub(crate) fn on_groups_reloaded(&mut self, reply: StorageResult) {
         let stored_node = match reply {
             Ok(StrictStoreReply::StoredNode(stored_node)) => stored_node,
             Ok(_) => return,
@@ -374,11 +374,7 @@ impl RaftGroups {
     }
 
     /// Handles the completion or failure of a reset's store commit.
-    pub(crate) fn on_reset_committed(
-        &mut self,
-        group: Partition,
-        reply: Result<StrictStoreReply, String>,
-    ) {
+    pub(crate) fn on_reset_committed(&mut self, group: Partition, reply: StorageResult) {
         let Some(pending_reset) = self.pending_resets.get_mut(&group) else {
             return;
         };

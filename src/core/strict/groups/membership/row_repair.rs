@@ -24,7 +24,7 @@ use crate::groups::group::RaftGroup;
 use crate::groups::messages::SnapshotMessage;
 use crate::groups::requests::reject;
 use crate::request::{Item, Rejection, RequestKind};
-use crate::storage::{SnapshotUpdate, StrictStoreReply, StrictStoreRequest};
+use crate::storage::{SnapshotUpdate, StorageResult, StrictStoreReply, StrictStoreRequest};
 
 /// How long a member waits for a row before trying another replica, in milliseconds.
 const FETCH_TIMEOUT_MS: u64 = 1_000;
@@ -275,12 +275,7 @@ impl RaftGroup {
     }
 
     /// Handles a batch of results from the corruption scan.
-    pub fn on_corruption_scan(
-        &mut self,
-        ctx: &mut GroupContext,
-        step: u64,
-        reply: Result<StrictStoreReply, String>,
-    ) {
+    pub fn on_corruption_scan(&mut self, ctx: &mut GroupContext, step: u64, reply: StorageResult) {
         let repair = self.row_repair.as_mut();
         let Some(repair) = repair.filter(|repair| repair.step == RepairStep::Scanning(step)) else {
             return;

@@ -30,8 +30,8 @@ use crate::groups::messages::SnapshotMessage;
 use crate::groups::requests::overlay::WriteOverlay;
 use crate::raft;
 use crate::storage::{
-    GroupState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate, StrictStoreReply,
-    StrictStoreRequest,
+    GroupState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate, StorageResult,
+    StrictStoreReply, StrictStoreRequest,
 };
 
 /// How many groups of a node receive snapshots concurrently. Enough to transfer many small groups
@@ -474,12 +474,7 @@ impl RaftGroup {
 
     /// Deletes the next batch of old items that the store has listed, or continues the transfer if
     /// none remain.
-    pub fn on_keys_to_delete(
-        &mut self,
-        ctx: &mut GroupContext,
-        step: u64,
-        reply: Result<StrictStoreReply, String>,
-    ) {
+    pub fn on_keys_to_delete(&mut self, ctx: &mut GroupContext, step: u64, reply: StorageResult) {
         let transfer = self.snapshot.as_mut();
         let Some(transfer) =
             transfer.filter(|transfer| transfer.step == SnapshotStep::AwaitingStore(step))

@@ -25,7 +25,7 @@ use crate::groups::context::{GroupContext, Job, PendingRequest, RequestSender};
 use crate::groups::group::{RaftGroup, send_responses};
 use crate::groups::{ControlMessage, MemberReply};
 use crate::request::{Item, Rejection, RequestKind, Response, StrictRequestId, Version};
-use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::storage::{StorageResult, StrictStoreRequest};
 use crate::transactions::TransactionStep;
 use crate::transactions::intent::{WriteIntent, is_intent};
 use operations::LoadedRequest;
@@ -76,7 +76,7 @@ impl RaftGroup {
             return self.evaluate_request(ctx, LoadedRequest::without_read(pending, None), None);
         }
         if let Some(error) = self.blocking_store_error() {
-            return reject(ctx, &pending, Rejection::Storage(error));
+            return reject(ctx, &pending, error.into());
         }
         let read = StrictStoreRequest::Read {
             group: self.id,
@@ -252,11 +252,11 @@ impl RaftGroup {
         ctx: &mut GroupContext,
         job: u64,
         (epoch, round, pending): (u64, Option<ReadRound>, PendingRequest),
-        reply: Result<StrictStoreReply, String>,
+        reply: StorageResult,
     ) {
         match reply {
             _ if epoch != self.epoch => self.dispatch_request(ctx, pending),
-            Err(error) => reject(ctx, &pending, Rejection::Storage(error)),
+            Err(error) => reject(ctx, &pending, error.into()),
             Ok(reply) => {
                 let newer = self.overlay.item(&pending.request.key, self.commit_index);
                 let item = newer.map_or_else(|| reply.into_item().0, |(_, item)| item);
@@ -273,14 +273,14 @@ impl RaftGroup {
         ctx: &mut GroupContext,
         job: u64,
         (epoch, pending): (u64, PendingRequest),
-        reply: Result<StrictStoreReply, String>,
+        reply: StorageResult,
     ) {
         match reply {
             _ if pending.deadline_ms <= ctx.now_ms() => {}
             _ if epoch != self.epoch || !self.raft.can_serve() => {
                 self.dispatch_request(ctx, pending)
             }
-            Err(error) => reject(ctx, &pending, Rejection::Storage(error)),
+            Err(error) => reject(ctx, &pending, error.into()),
             Ok(reply) => {
                 let (stored_item, dedup_record) = reply.into_item();
                 let loaded = LoadedRequest { pending, stored_item, dedup_record, read_job: job };

@@ -16,8 +16,8 @@ use crate::entry::{Change, Index};
 use crate::groups::context::{GroupContext, Job, PendingRequest};
 use crate::groups::group::RaftGroup;
 use crate::groups::requests::reject;
-use crate::request::{Item, RangeScan, RangeScanPage, Rejection, RequestKind, StrictRequestId};
-use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::request::{Item, RangeScan, RangeScanPage, RequestKind, StrictRequestId};
+use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 use crate::transactions::TRANSACTION_RECORD_TABLE;
 
 impl RaftGroup {
@@ -60,7 +60,7 @@ impl RaftGroup {
             PendingRequest,
             BTreeSet<StrictRequestId>,
         ),
-        reply: Result<StrictStoreReply, String>,
+        reply: StorageResult,
     ) {
         match reply {
             _ if epoch != self.epoch => self.dispatch_request(ctx, pending),
@@ -68,7 +68,7 @@ impl RaftGroup {
                 self.complete_scan_page(ctx, pending, round, (stored_page, committed_txns));
             }
             Ok(_) => {}
-            Err(error) => reject(ctx, &pending, Rejection::Storage(error)),
+            Err(error) => reject(ctx, &pending, error.into()),
         }
         self.overlay.end_read(job);
         self.execute_actions(ctx);

@@ -14,7 +14,7 @@ use crate::in_memory::{ChangeRecords, GroupRows, scan_items};
 use crate::request::{Item, StrictRequestId, Version};
 use crate::storage::{
     Commit, GroupState, HardState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate,
-    StoredGroup, StoredNode, StrictStoreReply, StrictStoreRequest,
+    StorageError, StorageResult, StoredGroup, StoredNode, StrictStoreReply, StrictStoreRequest,
 };
 
 /// The durable state of one group on a simulated disk.
@@ -79,7 +79,7 @@ impl SimulatedStore {
     }
 
     /// Makes the oldest `count` queued writes durable, and returns their replies.
-    pub fn sync(&mut self, count: usize) -> Vec<(u64, Result<StrictStoreReply, String>)> {
+    pub fn sync(&mut self, count: usize) -> Vec<(u64, StorageResult)> {
         let mut count = count.min(self.unsynced.len());
         if let Some(remaining) = &mut self.stalls_after {
             count = count.min(*remaining);
@@ -95,7 +95,7 @@ impl SimulatedStore {
             } else {
                 self.apply_write(request)
             };
-            (job, result.map(|()| StrictStoreReply::Done))
+            (job, result.map(|()| StrictStoreReply::Done).map_err(StorageError::Failed))
         });
         replies.collect()
     }
@@ -142,10 +142,10 @@ impl SimulatedStore {
         }
     }
 
-    pub fn read(&self, request: &StrictStoreRequest) -> Result<StrictStoreReply, String> {
+    pub fn read(&self, request: &StrictStoreRequest) -> StorageResult {
         match request {
             StrictStoreRequest::Read { group, key, request_id } => {
-                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let replica = self.groups.get(group).ok_or_else(unknown_group)?;
                 if replica.corrupt_keys.contains(key) {
                     return Ok(StrictStoreReply::Unreadable(format!("{key:?}")));
                 }
@@ -156,7 +156,7 @@ impl SimulatedStore {
                 })
             }
             StrictStoreRequest::ReadEntries { group, from, .. } => {
-                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let replica = self.groups.get(group).ok_or_else(unknown_group)?;
                 let entries = replica.log.range(from..).map(|(_, entry)| (**entry).clone());
                 let entries: Vec<Entry> = entries.collect();
                 let has_first_entry = entries.first().is_some_and(|first| first.index == *from);
@@ -176,7 +176,7 @@ impl SimulatedStore {
                 Ok(StrictStoreReply::Expiries(expiries))
             }
             StrictStoreRequest::ReadSnapshotPage { group, from, .. } => {
-                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let replica = self.groups.get(group).ok_or_else(unknown_group)?;
                 let page = replica.page(from, self.store_id);
                 if page.items.iter().any(|(key, _)| replica.corrupt_keys.contains(key)) {
                     return Ok(StrictStoreReply::Unreadable("a row of a page".into()));
@@ -184,12 +184,12 @@ impl SimulatedStore {
                 Ok(StrictStoreReply::SnapshotPage(Box::new(page)))
             }
             StrictStoreRequest::ListKeys { group, limit } => {
-                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let replica = self.groups.get(group).ok_or_else(unknown_group)?;
                 let keys = replica.items.keys().take((*limit).min(2));
                 Ok(StrictStoreReply::Keys(keys.cloned().collect()))
             }
             StrictStoreRequest::FindCorruptRows { group, after } => {
-                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let replica = self.groups.get(group).ok_or_else(unknown_group)?;
                 let mut keys = replica.items.keys();
                 let next = keys.find(|key| Some(*key) > after.as_ref()).cloned();
                 let corrupt_keys = next.iter().filter(|key| replica.corrupt_keys.contains(*key));
@@ -199,7 +199,7 @@ impl SimulatedStore {
                 })
             }
             StrictStoreRequest::Scan { group, scan } => {
-                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let replica = self.groups.get(group).ok_or_else(unknown_group)?;
                 let page = scan_items(&replica.items, scan);
                 if page.items.iter().any(|(key, _)| replica.corrupt_keys.contains(key)) {
                     return Ok(StrictStoreReply::Unreadable("a row of a list".into()));
@@ -207,7 +207,7 @@ impl SimulatedStore {
                 Ok(StrictStoreReply::ScanPage(page))
             }
             StrictStoreRequest::ReadChanges { group, table, after, limit, max_bytes } => {
-                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let replica = self.groups.get(group).ok_or_else(unknown_group)?;
                 let applied = Version(replica.state.applied.0 + replica.state.version_offset);
                 let changes = replica.change_records.read(
                     &replica.items,
@@ -376,4 +376,8 @@ impl StoredReplica {
         };
         rows.store(applied, &self.state.tracked_tables);
     }
+}
+
+fn unknown_group() -> StorageError {
+    StorageError::Failed("there is no such group".into())
 }

@@ -14,7 +14,7 @@ use super::store::SimulatedStore;
 use crate::evaluate::OperationResult;
 use crate::groups::{Effect, Event, Message, OperationCall, RaftGroups};
 use crate::request::Response;
-use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::storage::{StorageResult, StrictStoreRequest};
 
 /// Wall clock time at which simulations start, in microseconds since the Unix epoch.
 pub const START_TIME_US: u64 = 1_700_000_000_000_000;
@@ -142,7 +142,7 @@ pub enum NodeEvent {
         job: u64,
         request: Box<StrictStoreRequest>,
         /// The result if the read ran at submission; `None` if it runs at completion.
-        result: Option<Result<StrictStoreReply, String>>,
+        result: Option<StorageResult>,
     },
     ModuleDone {
         job: u64,
