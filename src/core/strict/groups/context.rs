@@ -17,7 +17,7 @@ use super::features::intents::InternalRequest;
 use super::membership::bootstrap::{self, BootstrapDecision};
 use super::membership::snapshot::MAX_CONCURRENT_SNAPSHOTS;
 use super::messages::SnapshotMessage;
-use super::requests::operations::LoadedRequest;
+use super::requests::operations::{LoadedRequest, OperationCall};
 use super::requests::read_index::{ReadIndexBatcher, TermChangeCounter};
 use super::requests::response_queue::ReadRound;
 use super::requests::router::RequestOrigin;
@@ -25,7 +25,7 @@ use super::{ControlMessage, Effect, ForwardedRequest, MemberReply, Message};
 use crate::derived::Derivation;
 use crate::entry::{DedupRecord, Index, Member};
 use crate::raft;
-use crate::request::{self, Item, Request, Response, StrictRequestId, Version};
+use crate::request::{self, Item, Request, RequestKind, Response, StrictRequestId, Version};
 use crate::storage::{Commit, StorageError, StrictStoreReply, StrictStoreRequest};
 use crate::transactions::{TransactionAttempt, TransactionRecord};
 
@@ -494,6 +494,41 @@ impl GroupContext {
 
     pub fn log_fault(&mut self, text: String) {
         self.effects.push(Effect::Fault { text });
+    }
+
+    /// Records a table's derivation from the catalog or from a peer, if it is newer than the known
+    /// one.
+    pub fn learn_derivation(&mut self, derivation: Arc<Derivation>) {
+        let current = self.known_derivations.get(&derivation.table);
+        if current.is_none_or(|current| current.revision < derivation.revision) {
+            self.known_derivations.insert(derivation.table, derivation);
+        }
+    }
+
+    /// Returns the derivations to send along with a request, one for each of its tables that has
+    /// any.
+    pub fn derivations_for(&self, request: &Request) -> Vec<Arc<Derivation>> {
+        if self.known_derivations.is_empty()
+            || request.kind == RequestKind::Get
+            || is_planted(PlantedBug::RequestOmitsDerivation)
+        {
+            return Vec::new();
+        }
+        let mut tables = vec![request.key.table()];
+        if let RequestKind::Transact(transaction) = &request.kind {
+            tables.extend(transaction.parts.iter().map(|part| part.key.table()));
+            tables.sort_unstable();
+            tables.dedup();
+        }
+        let latest = tables.iter().filter_map(|table| self.known_derivations.get(table));
+        latest.cloned().collect()
+    }
+
+    /// Emits the effect that runs an operation in the table's module.
+    pub fn call_module(&mut self, call: OperationCall, job: Job) {
+        let job = self.register_job(job);
+        let call = Box::new(call);
+        self.effects.push(Effect::RunOperation { job, run: call });
     }
 }
 

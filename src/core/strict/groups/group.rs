@@ -1,13 +1,14 @@
 //! The local member of one Raft group: executes the actions of the Raft state machine.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 
 use super::MemberReply;
 use super::commits::CommitPipeline;
-use super::context::{GroupContext, Job, PendingCommit, PendingRequest};
+use super::context::{GroupContext, Job, PendingCommit};
 use super::features::audit::PageComparison;
 use super::features::derived::PendingDerivations;
 use super::features::drop_table::GroupPurge;
@@ -15,6 +16,7 @@ use super::features::expiry::LeaseTracker;
 use super::features::intents::IntentTracker;
 use super::features::outbox::OutboxDelivery;
 use super::features::single_group::TransactionReads;
+use super::group_core::GroupCore;
 use super::membership::row_repair::RowRepair;
 use super::membership::snapshot::SnapshotTransfer;
 use super::messages::SnapshotMessage;
@@ -23,11 +25,10 @@ use super::requests::operations::LoadedRequest;
 use super::requests::overlay::WriteOverlay;
 use super::requests::read_index::{LeadershipAck, TermChangeCount};
 use super::requests::response_queue::{PendingResponse, ResponseQueue};
-use crate::entry::{Command, Entry, Index, Member, Membership, Term};
+use crate::entry::{Command, Entry, Member, Membership, Term};
 use crate::raft::{self, Action, Raft};
-use crate::request::Version;
 use crate::storage::{
-    DroppedTables, GroupState, MissingState, StoredGroup, StrictStoreRequest, TrackedTables,
+    DroppedTables, MissingState, StorageResult, StoredGroup, StrictStoreRequest, TrackedTables,
 };
 
 /// A group used within this many milliseconds holds an election as soon as its leader seems down.
@@ -36,26 +37,7 @@ const RECENT_USE_WINDOW_MS: u64 = 5 * 60 * 1_000;
 
 #[derive(Debug)]
 pub(crate) struct RaftGroup {
-    pub id: Partition,
-    pub raft: Raft,
-    pub overlay: WriteOverlay,
-    pub responses: ResponseQueue,
-    /// Requests that wait for a leader, or for backpressure to ease.
-    pub parked_requests: Vec<PendingRequest>,
-    /// The leadership epoch, incremented on every leadership change. Identifies asynchronous work
-    /// that was started before the change.
-    pub epoch: u64,
-    /// The index of the last committed entry.
-    pub commit_index: Index,
-    /// The index of the last entry that this member proposed as leader.
-    pub last_proposed_index: Index,
-    /// True if this member is the leader. Stays true during a leadership transfer, when it cannot
-    /// serve.
-    pub is_leader: bool,
-    /// The replicated state as of the last committed entry.
-    pub state: GroupState,
-    /// Like [`GroupState::dedup_horizon_us`], but including the entries that this leader has proposed.
-    pub proposed_dedup_horizon_us: u64,
+    pub core: GroupCore,
     pub dedup_usage: DedupUsage,
     pub last_used_ms: u64,
     /// When a request last timed out while waiting for a leader.
@@ -69,12 +51,9 @@ pub(crate) struct RaftGroup {
     pub operation_queues: BTreeMap<ItemKey, VecDeque<LoadedRequest>>,
     /// The deadline that is registered for this group in the shared timer set.
     deadline_ms: Option<u64>,
-    pub actions: Vec<Action>,
     /// The store changes accumulated during the current step.
     pub pending_commit: Option<Box<PendingCommit>>,
     pub commits: CommitPipeline,
-    /// The index and term of the last entry that the store has applied.
-    pub store_applied: (Index, Term),
     /// The incoming snapshot transfer, or `None` if this replica has full state.
     pub snapshot: Option<Box<SnapshotTransfer>>,
     /// The state of repairing corrupt rows, if any were found.
@@ -89,7 +68,7 @@ pub(crate) struct RaftGroup {
     /// The single-group transactions whose items are being read, by the job id of their first read.
     pub transaction_reads: BTreeMap<u64, TransactionReads>,
     pub purge: GroupPurge,
-    pub pending_derivations: PendingDerivations,
+    pub derivations: PendingDerivations,
     pub outbox: OutboxDelivery,
 }
 
@@ -100,7 +79,7 @@ impl RaftGroup {
         if ctx.is_stopping {
             raft.begin_shutdown();
         }
-        RaftGroup {
+        let core = GroupCore {
             id: stored.group,
             raft,
             overlay: WriteOverlay::new(stored.version_offset),
@@ -114,6 +93,11 @@ impl RaftGroup {
             is_leader: false,
             state: stored.state(),
             proposed_dedup_horizon_us: stored.dedup_horizon_us,
+            actions: Vec::new(),
+            store_applied: stored.applied,
+        };
+        RaftGroup {
+            core,
             dedup_usage: DedupUsage::from_horizon(stored.dedup_horizon_us),
             last_used_ms: ctx.now_ms(),
             last_leaderless_ms: None,
@@ -122,10 +106,8 @@ impl RaftGroup {
             leases: LeaseTracker::default(),
             operation_queues: BTreeMap::new(),
             deadline_ms: None,
-            actions: Vec::new(),
             pending_commit: None,
             commits: CommitPipeline::starting_after(ctx.last_job()),
-            store_applied: stored.applied,
             snapshot: (stored.missing.clone())
                 .map(|missing| SnapshotTransfer::new(missing, stored.applied.0)),
             row_repair: None,
@@ -135,7 +117,7 @@ impl RaftGroup {
             intents: IntentTracker::default(),
             transaction_reads: BTreeMap::new(),
             purge: GroupPurge::default(),
-            pending_derivations: PendingDerivations::default(),
+            derivations: PendingDerivations::default(),
             outbox: OutboxDelivery::default(),
         }
     }
@@ -162,18 +144,13 @@ impl RaftGroup {
         }
     }
 
-    /// Returns the item version of the next proposed write.
-    pub fn next_version(&self) -> Version {
-        self.overlay.version(self.raft.next_index())
-    }
-
     /// Runs `callback` on the Raft state machine, and executes the resulting actions.
     pub fn with_raft<T>(
         &mut self,
         ctx: &mut GroupContext,
         callback: impl FnOnce(&mut Raft, u64, &mut Vec<Action>) -> T,
     ) -> T {
-        let result = callback(&mut self.raft, ctx.now_ms(), &mut self.actions);
+        let result = callback(&mut self.core.raft, ctx.now_ms(), &mut self.core.actions);
         self.execute_actions(ctx);
         result
     }
@@ -181,19 +158,20 @@ impl RaftGroup {
     /// Executes all pending Raft actions, including any that they trigger, and submits the store
     /// changes as one commit.
     pub fn execute_actions(&mut self, ctx: &mut GroupContext) {
-        while !self.actions.is_empty() || self.responses.needs_round() {
+        while !self.core.actions.is_empty() || self.core.responses.needs_round() {
             // Newly triggered actions run in the next iteration. The vector's allocation is not
             // reused: by this group's next step it has left the CPU cache, unlike freshly freed
             // memory.
-            for action in std::mem::take(&mut self.actions) {
+            for action in std::mem::take(&mut self.core.actions) {
                 self.execute_action(ctx, action);
             }
-            if self.responses.needs_round() {
-                let read_round = self.raft.request_read_index(ctx.now_ms(), &mut self.actions);
-                self.responses.start_round(read_round);
+            if self.core.responses.needs_round() {
+                let read_round =
+                    self.core.raft.request_read_index(ctx.now_ms(), &mut self.core.actions);
+                self.core.responses.start_round(read_round);
             }
         }
-        let term = self.raft.hard_state().term;
+        let term = self.core.raft.hard_state().term;
         if term != self.last_counted_term {
             self.last_counted_term = term;
             ctx.term_changes.on_term_change();
@@ -208,23 +186,24 @@ impl RaftGroup {
                 if !self.pending_commit.as_ref().is_none_or(|batch| batch.can_append(&append)) {
                     self.flush_commit(ctx);
                 }
-                let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(self.id));
+                let batch =
+                    self.pending_commit.get_or_insert_with(|| PendingCommit::new(self.core.id));
                 batch.commit.hard_state = hard_state.or(batch.commit.hard_state);
                 batch.commit.append.extend(append);
                 batch.commit.can_defer_sync = false;
                 batch.raft_write_id = Some(write_id);
             }
-            Action::Send { to, message } => ctx.send_raft(to.node, self.id, message),
+            Action::Send { to, message } => ctx.send_raft(to.node, self.core.id, message),
             Action::Apply { entries } => self.apply(ctx, entries),
             Action::BecameLeader { .. } => self.on_became_leader(ctx),
             Action::BecameFollower { leader } => self.on_became_follower(ctx, leader),
             Action::ReadReady { read_round, .. } => {
                 let mut released = Vec::new();
-                self.responses.on_confirmed(read_round, &mut released);
+                self.core.responses.on_confirmed(read_round, &mut released);
                 send_responses(ctx, released);
             }
             Action::FetchEntries { from } => {
-                let group = self.id;
+                let group = self.core.id;
                 let request = StrictStoreRequest::ReadEntries {
                     group,
                     from,
@@ -235,13 +214,13 @@ impl RaftGroup {
             // A leader without full state cannot send a snapshot. Transfer leadership without
             // waiting for the term's first commit, which may depend on the lagging follower.
             Action::NeedsSnapshot { .. } if self.snapshot.is_some() => {
-                self.raft.transfer_leadership(ctx.now_ms(), None, &mut self.actions);
+                self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
             }
             Action::NeedsSnapshot { member } => {
-                let applied = self.store_applied;
-                let is_witness = self.raft.members().is_witness(member);
+                let applied = self.core.store_applied;
+                let is_witness = self.core.raft.members().is_witness(member);
                 let message = SnapshotMessage::NeedsSnapshot { applied, is_witness };
-                ctx.message(member.node, self.id, message);
+                ctx.message(member.node, self.core.id, message);
             }
         }
     }
@@ -252,7 +231,7 @@ impl RaftGroup {
         let Some(last) = entries.last() else {
             return;
         };
-        self.commit_index = last.index;
+        self.core.commit_index = last.index;
         for entry in &entries {
             if let Some(audit_comparison) = &mut self.audit_comparison {
                 audit_comparison.on_committed(entry);
@@ -260,7 +239,7 @@ impl RaftGroup {
             if let Some(row_repair) = &mut self.row_repair {
                 row_repair.on_committed(&entry.command);
             }
-            self.state.apply(entry, None);
+            self.core.state.apply(entry, None);
             // The rest updates only volatile state: caches and scheduled work.
             match &entry.command {
                 Command::Write(_) | Command::WriteBatch(_) => {
@@ -269,25 +248,26 @@ impl RaftGroup {
                         (write.record_to_store().iter())
                             .for_each(|record| self.dedup_usage.add(record));
                     }
-                    self.schedule_outbox_delivery(ctx, entry.command.writes());
-                    self.overlay.reserve_versions(entry.index, entry.command.extra_versions());
+                    self.outbox.on_committed(&self.core, ctx, entry.command.writes());
+                    self.core.overlay.reserve_versions(entry.index, entry.command.extra_versions());
                 }
                 Command::ExpireResponses { before_us } => {
-                    self.proposed_dedup_horizon_us = self.proposed_dedup_horizon_us.max(*before_us);
+                    self.core.proposed_dedup_horizon_us =
+                        self.core.proposed_dedup_horizon_us.max(*before_us);
                     self.dedup_usage.expire_before(*before_us);
                 }
                 Command::SetMembership(_) => ctx.needs_membership_check = true,
                 Command::BumpVersions { offset: version_offset } => {
-                    self.overlay.set_version_offset(entry.index, *version_offset)
+                    self.core.overlay.set_version_offset(entry.index, *version_offset)
                 }
                 Command::DropTable(dropped) => {
                     ctx.known_derivations.remove(&dropped.table);
-                    ctx.purges.add(self.id);
+                    ctx.purges.add(self.core.id);
                 }
-                Command::Noop | Command::TrackChanges(_) | Command::SetDerivation(_) => {}
+                _ => {}
             }
         }
-        self.overlay.commit(&entries);
+        self.core.overlay.commit(&entries);
         let is_witness = self.snapshot.is_some() && self.is_witness() == Some(true);
         let applicable = match &mut self.snapshot {
             Some(snapshot) => snapshot.buffer_entries(entries, is_witness),
@@ -295,7 +275,7 @@ impl RaftGroup {
         };
         self.queue_for_apply(applicable);
         let mut released = Vec::new();
-        self.responses.on_committed(self.commit_index, &mut released);
+        self.core.responses.on_committed(self.core.commit_index, &mut released);
         send_responses(ctx, released);
         self.resume_parked(ctx);
     }
@@ -303,7 +283,7 @@ impl RaftGroup {
     /// Adds committed entries to the pending store commit.
     pub fn queue_for_apply(&mut self, entries: Vec<Arc<Entry>>) {
         if !entries.is_empty() {
-            let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(self.id));
+            let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(self.core.id));
             batch.commit.apply.extend(entries);
         }
     }
@@ -313,47 +293,47 @@ impl RaftGroup {
         if !self.has_full_state() {
             // Without full state, this leader can only catch up another member and transfer
             // leadership.
-            return self.raft.transfer_leadership(ctx.now_ms(), None, &mut self.actions);
+            return self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
         }
-        self.epoch += 1;
+        self.core.epoch += 1;
         self.leadership_ack = None;
         self.purge.reset();
         self.outbox = OutboxDelivery::default();
         // Only a group that derives rows can have outbox records.
-        if !self.state.derivations.is_empty() {
+        if !self.core.state.derivations.is_empty() {
             self.outbox.schedule(ctx.now_ms());
         }
         // A member without full state may transfer leadership back to a node that is shutting down.
-        let must_transfer = ctx.is_stopping && !self.is_leader;
-        if self.is_leader {
+        let must_transfer = ctx.is_stopping && !self.core.is_leader;
+        if self.core.is_leader {
             // The leadership transfer was aborted, so resume the pending ReadIndex rounds.
-            self.responses.retry_round();
+            self.core.responses.retry_round();
         } else {
-            self.is_leader = true;
-            self.proposed_dedup_horizon_us = self.state.dedup_horizon_us;
-            self.overlay.on_became_leader();
+            self.core.is_leader = true;
+            self.core.proposed_dedup_horizon_us = self.core.state.dedup_horizon_us;
+            self.core.overlay.on_became_leader();
             self.leases.on_became_leader(ctx.now_ms());
         }
         self.serve_parked(ctx);
         if must_transfer {
-            self.raft.transfer_leadership(ctx.now_ms(), None, &mut self.actions);
+            self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
         }
     }
 
     /// Handles the loss of leadership or a change of leader. Pending requests are redirected, and
     /// their senders retry on the new leader.
     fn on_became_follower(&mut self, ctx: &mut GroupContext, leader: Option<Member>) {
-        self.epoch += 1;
-        self.is_leader = false;
+        self.core.epoch += 1;
+        self.core.is_leader = false;
         self.purge.reset();
         // The new leader may overwrite the uncommitted proposals with a shorter log.
-        self.last_proposed_index = self.commit_index;
-        self.pending_derivations.proposed.clear();
+        self.core.last_proposed_index = self.core.commit_index;
+        self.derivations = PendingDerivations::default();
         self.outbox = OutboxDelivery::default();
-        self.overlay.on_became_follower(self.commit_index);
-        self.parked_requests.extend(self.intents.drain());
+        self.core.overlay.on_became_follower(self.core.commit_index);
+        self.core.parked_requests.extend(self.intents.drain());
         let leader = leader.map(|leader| leader.node);
-        for ready in self.responses.drain() {
+        for ready in self.core.responses.drain() {
             let reply = MemberReply::NotLeader { leader, may_have_applied: ready.is_logged };
             ctx.reply(ready.sender, reply);
         }
@@ -361,7 +341,7 @@ impl RaftGroup {
         if leader.is_some() {
             // The new leader has just sent a message, so redirect to it even if the failure
             // detector suspects it.
-            for pending in std::mem::take(&mut self.parked_requests) {
+            for pending in std::mem::take(&mut self.core.parked_requests) {
                 let reply = MemberReply::NotLeader { leader, may_have_applied: false };
                 ctx.reply(pending.sender, reply);
             }
@@ -371,10 +351,10 @@ impl RaftGroup {
     /// Runs all of the group's timers after its registered deadline has passed.
     pub fn on_deadline(&mut self, ctx: &mut GroupContext, due_ms: u64) {
         self.deadline_ms = self.deadline_ms.filter(|scheduled_ms| *scheduled_ms != due_ms);
-        self.retry_commits(ctx);
+        self.commits.retry(ctx);
         self.time_out_parked(ctx);
         self.tick_intents(ctx);
-        self.tick_outbox(ctx);
+        self.outbox.tick(&mut self.core, ctx);
         self.advance_snapshot(ctx);
         self.advance_row_repair(ctx);
         self.with_raft(ctx, |raft, now_ms, actions| raft.tick(now_ms, actions));
@@ -383,11 +363,11 @@ impl RaftGroup {
     /// Registers the group's earliest deadline. An earlier registration is kept, because a
     /// premature wakeup is cheap.
     fn schedule_deadline(&mut self, ctx: &mut GroupContext) {
-        let retry_ms = self.commits.retry_ms;
+        let retry_ms = self.commits.due_ms();
         let snapshot = self.snapshot.as_ref();
         let snapshot_ms = snapshot.and_then(|snapshot| snapshot.due_ms());
         let repair_ms = self.row_repair.as_ref().and_then(|row_repair| row_repair.due_ms());
-        let raft_ms = self.raft.next_deadline_ms();
+        let raft_ms = self.core.raft.next_deadline_ms();
         let deadlines = [
             raft_ms,
             retry_ms,
@@ -401,9 +381,9 @@ impl RaftGroup {
         };
         if self.deadline_ms.is_none_or(|scheduled_ms| earliest_ms < scheduled_ms) {
             if let Some(scheduled_ms) = self.deadline_ms {
-                ctx.deadlines.remove(&(scheduled_ms, self.id));
+                ctx.deadlines.remove(&(scheduled_ms, self.core.id));
             }
-            ctx.deadlines.insert((earliest_ms, self.id));
+            ctx.deadlines.insert((earliest_ms, self.core.id));
             self.deadline_ms = Some(earliest_ms);
         }
     }
@@ -421,8 +401,8 @@ impl RaftGroup {
         }
         self.last_used_ms = ctx.now_ms();
         let acknowledged_term = message.acknowledged_term();
-        self.raft.on_message(ctx.now_ms(), from, message, &mut self.actions);
-        if acknowledged_term == Some(self.raft.hard_state().term) && term_changes != 0 {
+        self.core.raft.on_message(ctx.now_ms(), from, message, &mut self.core.actions);
+        if acknowledged_term == Some(self.core.raft.hard_state().term) && term_changes != 0 {
             self.record_leadership_ack(ctx, from, term_changes);
         }
         self.advance_snapshot(ctx);
@@ -431,19 +411,65 @@ impl RaftGroup {
 
     /// Returns the nodes of all members.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.raft.members().all().map(|member| member.node)
+        self.core.raft.members().all().map(|member| member.node)
     }
 
     /// Reports a suspected node to Raft. An idle group ignores the failure of its leader until it
     /// is used.
     pub fn on_node_down(&mut self, ctx: &mut GroupContext, node: NodeId) {
-        let hosts_leader = self.raft.leader().is_some_and(|leader| leader.node == node);
+        let hosts_leader = self.core.raft.leader().is_some_and(|leader| leader.node == node);
         let is_used = ctx.now_ms() < self.last_used_ms + RECENT_USE_WINDOW_MS;
-        if !hosts_leader || is_used || !self.parked_requests.is_empty() {
+        if !hosts_leader || is_used || !self.core.parked_requests.is_empty() {
             self.with_raft(ctx, |raft, now_ms, actions| {
                 raft.on_node_down(now_ms, node, actions);
             });
         }
+    }
+
+    /// Submits the store changes accumulated in this step, or queues them behind failed commits.
+    pub fn flush_commit(&mut self, ctx: &mut GroupContext) {
+        let Some(mut batch) = self.pending_commit.take() else {
+            return;
+        };
+        batch.commit.compact_before = self.core.raft.compaction_index();
+        self.commits.submit(ctx, batch);
+    }
+
+    /// Handles the completion or failure of a store commit.
+    pub fn on_store_commit(
+        &mut self,
+        ctx: &mut GroupContext,
+        batch: Box<PendingCommit>,
+        reply: StorageResult,
+    ) {
+        if let Err(error) = reply {
+            if self.commits.on_failure(ctx, batch, error) {
+                self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
+            }
+            return self.execute_actions(ctx);
+        }
+        self.commits.on_success();
+        if let Some(update) = &batch.commit.snapshot_update {
+            if let Some((state, _)) = &update.state {
+                self.core.store_applied = state.applied;
+            }
+            let expiries = update.items.iter().filter_map(|(_, item)| item.expires_at_us);
+            expiries.for_each(|expires_at_us| ctx.expiry_sweep.record_expiry(expires_at_us));
+        }
+        if let Some(last) = batch.commit.apply.last() {
+            self.core.store_applied = self.core.store_applied.max((last.index, last.term));
+            self.core.overlay.apply(last.index, ctx.last_job());
+            let expiries = batch.commit.apply.iter().filter_map(|entry| entry.earliest_expiry_us());
+            expiries.for_each(|expires_at_us| ctx.expiry_sweep.record_expiry(expires_at_us));
+            self.resume_parked(ctx);
+        }
+        if let Some(write_id) = batch.raft_write_id {
+            self.core.raft.on_persisted(ctx.now_ms(), write_id, &mut self.core.actions);
+        }
+        if batch.commit.snapshot_update.is_some() {
+            self.on_snapshot_update_stored(ctx, batch.snapshot_step_id);
+        }
+        self.execute_actions(ctx);
     }
 }
 
@@ -451,5 +477,33 @@ impl RaftGroup {
 pub(super) fn send_responses(ctx: &mut GroupContext, released: Vec<PendingResponse>) {
     for ready in released {
         ctx.respond(ready.sender, ready.response);
+    }
+}
+
+/// A borrowed view of a node's groups, for background tasks that visit dormant groups too.
+pub(crate) struct LocalGroups<'a> {
+    pub running: &'a mut BTreeMap<Partition, RaftGroup>,
+    pub dormant: &'a mut BTreeMap<Partition, StoredGroup>,
+}
+
+impl LocalGroups<'_> {
+    /// Returns a partition's group, starting it on first use, or `None` if this node is not a member.
+    pub fn get_or_start(
+        &mut self,
+        ctx: &mut GroupContext,
+        partition: Partition,
+    ) -> Option<&mut RaftGroup> {
+        if let Some(stored) = self.dormant.remove(&partition) {
+            self.running.insert(partition, RaftGroup::new(ctx, &stored));
+        }
+        self.running.get_mut(&partition)
+    }
+
+    /// Returns this node's first group after the bound, or `None` if there is none.
+    pub fn group_after(&self, last: Bound<Partition>) -> Option<Partition> {
+        let range = (last, Bound::Unbounded);
+        let running = self.running.range(range).map(|(group, _)| *group).next();
+        let dormant = self.dormant.range(range).map(|(group, _)| *group).next();
+        running.into_iter().chain(dormant).min()
     }
 }

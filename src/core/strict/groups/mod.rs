@@ -9,38 +9,29 @@
 //! entries or from the store, calls [`evaluate`](crate::evaluate), and proposes the result. It
 //! responds once the entry is committed.
 //!
+//! # Structure
+//!
 //! | module | contents |
 //! | --- | --- |
-//! | `router` | routing and retries of client requests |
-//! | `requests` | request handling on a group member |
-//! | `overlay` | writes that store reads may not reflect yet |
-//! | `response_queue` | responses that wait for a commit or a ReadIndex round |
-//! | `read_index` | ReadIndex batched across groups |
-//! | `dedup` | expiry and size limit of deduplication tables |
+//! | `requests/` | routing, reads, writes, scans and deduplication |
+//! | `membership/` | bootstrap, placement, snapshots, repair and recovery |
+//! | `features/` | TTL, dropped tables, change feed, indexes, transactions and background checks |
+//! | `group_core` | the part of a member that features use to propose, read and respond |
 //! | `group` | one group member, which executes Raft's actions |
 //! | `commits` | pipelining and retry of store commits |
-//! | `layout` | reconciliation of memberships with the cluster layout |
-//! | `witness` | witnesses that replace members that are down |
-//! | `snapshot` | snapshot transfer |
-//! | `row_repair` | repair of corrupt rows from other replicas |
-//! | `scrub` | background scan for corrupt rows |
-//! | `audit` | consistency check between replicas |
-//! | `bootstrap`, `bootstrap_driver` | the Paxos decision that creates all groups, and its execution |
-//! | `operations` | operations that run in a data type module |
-//! | `expiry` | TTL expiry |
-//! | `drop_table` | purging of dropped tables |
-//! | `scan`, `change_feed` | range scans and the change feed |
-//! | `derived`, `outbox` | histories, indexes and delivery of global index updates |
-//! | `coordinators` | transaction coordinators |
-//! | `single_group` | transactions within one group |
-//! | `intents` | handling of write intents on the leader |
 //! | `clocks` | cluster time |
-//! | `recovery` | forced reconfiguration after the permanent loss of a majority |
 //! | `store_replies` | dispatch of store replies |
-//! | `status` | reports of under-replicated and leaderless partitions |
 //! | `messages` | messages between nodes |
 //! | `context` | state shared by all groups: store jobs and outgoing messages |
 //! | `tests` | simulation of whole nodes in virtual time |
+//!
+//! A feature keeps its state in a struct with private fields, and takes the member's `GroupCore`
+//! and the node's `GroupContext` as arguments; see `features/outbox.rs`. Request handling,
+//! transactions and most membership code are methods of `RaftGroup` and [`RaftGroups`].
+//!
+//! A new kind of log entry needs the crate's `entry.rs`, `well_formed.rs` and `apply.rs`, and the
+//! feature that proposes it. A new check before client writes needs `evaluate.rs`, a rejection in
+//! `request.rs`, and its inputs in `evaluation_context` in `requests/mod.rs`.
 //!
 //! # Bootstrap
 //!
@@ -53,6 +44,7 @@ mod commits;
 mod context;
 mod features;
 mod group;
+mod group_core;
 mod membership;
 mod messages;
 pub(crate) mod requests;
@@ -77,7 +69,7 @@ use features::audit::ReplicaAudit;
 use features::coordinators::Coordinators;
 use features::drop_table::PurgeScheduler;
 use features::scrub::ScrubProgress;
-use group::RaftGroup;
+use group::{LocalGroups, RaftGroup};
 use membership::bootstrap::{Bootstrap, TargetLayout};
 use membership::bootstrap_driver::MismatchedPeer;
 use membership::layout::PlacementState;
@@ -86,6 +78,7 @@ use membership::status::StatusChecks;
 pub use membership::status::UnderReplicated;
 pub use messages::Message;
 use messages::{ControlMessage, ForwardedRequest, MemberReply};
+use requests::dedup::DedupLimiter;
 pub use requests::operations::OperationCall;
 use requests::router::{RequestOrigin, RequestRouter};
 
@@ -186,9 +179,7 @@ pub struct RaftGroups {
     audit: ReplicaAudit,
     /// The groups that this node led when shutdown began, each with its leadership epoch.
     shutdown_transfers: Option<Vec<(Partition, u64)>>,
-    /// The size limit for the deduplication records of all groups on this node.
-    max_dedup_bytes: usize,
-    next_dedup_check_ms: u64,
+    dedup_limiter: DedupLimiter,
 }
 
 impl RaftGroups {
@@ -240,8 +231,7 @@ impl RaftGroups {
             scrub: ScrubProgress::default(),
             audit: ReplicaAudit::default(),
             shutdown_transfers: None,
-            max_dedup_bytes: requests::dedup::MAX_DEDUP_BYTES,
-            next_dedup_check_ms: 0,
+            dedup_limiter: DedupLimiter::new(requests::dedup::MAX_DEDUP_BYTES),
             ctx,
         }
     }
@@ -397,7 +387,7 @@ impl RaftGroups {
                     ControlMessage::Campaign => group.with_raft(ctx, Raft::campaign),
                     ControlMessage::Wake => group.with_raft(ctx, Raft::wake),
                     ControlMessage::ExpireResponses { before_us } => {
-                        group.expire_dedup_before(ctx, before_us)
+                        requests::dedup::expire_before(group, ctx, before_us)
                     }
                 }
             });
@@ -460,7 +450,9 @@ impl RaftGroups {
         let me = self.ctx.me;
         let group = self.groups.get(&partition);
         let is_readable = |group: &RaftGroup| {
-            group.has_full_state() && !group.is_leaving && group.raft.members().voters.contains(&me)
+            group.has_full_state()
+                && !group.is_leaving
+                && group.core.raft.members().voters.contains(&me)
         };
         let dormant = self.dormant_groups.get(&partition);
         let is_stored_readable =
@@ -497,9 +489,9 @@ impl RaftGroups {
         let mut shutdown_transfers = Vec::new();
         self.ctx.is_stopping = true;
         for group in self.groups.values_mut() {
-            group.raft.begin_shutdown();
-            if group.is_leader && group.raft.members().voters.len() > 1 {
-                shutdown_transfers.push((group.id, group.epoch));
+            group.core.raft.begin_shutdown();
+            if group.core.is_leader && group.core.raft.members().voters.len() > 1 {
+                shutdown_transfers.push((group.core.id, group.core.epoch));
                 group.with_raft(&mut self.ctx, |raft, now_ms, actions| {
                     raft.transfer_leadership(now_ms, None, actions);
                 });
@@ -521,11 +513,13 @@ impl RaftGroups {
         self.time_out_probes();
         self.tick_router();
         self.tick_coordinators();
-        self.tick_expiry();
-        self.tick_scrub();
-        self.tick_audit();
-        self.tick_purges();
-        self.enforce_dedup_limits();
+        let mut groups =
+            LocalGroups { running: &mut self.groups, dormant: &mut self.dormant_groups };
+        features::expiry::tick(&mut self.ctx);
+        self.scrub.tick(&mut self.ctx, &groups);
+        self.audit.tick(&mut self.ctx, groups.running);
+        features::drop_table::tick(&mut self.ctx, &mut groups);
+        self.dedup_limiter.tick(&mut self.ctx, groups.running);
         self.try_finish_status_check();
         self.reconcile_layout();
     }
@@ -550,10 +544,15 @@ impl RaftGroups {
     pub fn may_stop(&self) -> bool {
         let has_finished = |(partition, epoch): &(Partition, u64)| {
             let group = self.groups.get(partition);
-            group.is_none_or(|group| group.epoch != *epoch)
+            group.is_none_or(|group| group.core.epoch != *epoch)
         };
         (self.shutdown_transfers.as_ref())
             .is_some_and(|shutdown_transfers| shutdown_transfers.iter().all(has_finished))
+    }
+
+    /// Returns how many rows the audit has found to differ between this node and another replica.
+    pub fn rows_differing(&self) -> u64 {
+        self.audit.mismatch_count()
     }
 }
 

@@ -3,6 +3,8 @@
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 
 use super::context::{GroupContext, Job, PendingRequest};
+use super::features::{audit, expiry};
+use super::group::LocalGroups;
 use super::membership::row_repair;
 use super::messages::SnapshotMessage;
 use super::{MemberReply, RaftGroups};
@@ -132,10 +134,25 @@ impl RaftGroups {
                     group.on_dropped_table_scanned(ctx, id, (epoch, table, pending), reply);
                 });
             }
-            Job::CollectGarbage => self.on_garbage_collected(reply),
-            Job::FindExpired => self.on_expiries_read(reply),
-            Job::Scrub(partition) => self.on_scrubbed(partition, reply),
-            Job::Audit(partition, id) => self.on_audit_page_read((partition, id), reply),
+            Job::CollectGarbage => self.ctx.purges.on_garbage_collected(reply),
+            Job::FindExpired => {
+                let mut groups =
+                    LocalGroups { running: &mut self.groups, dormant: &mut self.dormant_groups };
+                expiry::on_expiries_read(&mut self.ctx, &mut groups, reply);
+            }
+            Job::Scrub(partition) => {
+                for key in self.scrub.on_scrubbed(partition, reply) {
+                    self.on_corruption(partition, Some(&key));
+                }
+            }
+            Job::Audit(partition, id) => {
+                if let (Some(group), Ok(StrictStoreReply::SnapshotPage(page))) =
+                    (self.groups.get_mut(&partition), reply)
+                {
+                    let comparison = group.audit_comparison.as_deref_mut();
+                    audit::accept_page(comparison, &group.core, self.ctx.me.node, id, *page);
+                }
+            }
             // These jobs are not store requests and complete through other events.
             Job::RunOperation { .. } | Job::InternalRequest(..) => {}
             Job::FetchEntries { group, from } => self.on_entries(group, from, reply),
@@ -175,7 +192,7 @@ impl RaftGroups {
             _ => return,
         };
         self.with_group(partition, |group, ctx| {
-            group.overlay.end_read(job_id);
+            group.core.overlay.end_read(job_id);
             group.on_unreadable(ctx, pending, reason);
             group.execute_actions(ctx);
         });
@@ -199,7 +216,7 @@ impl RaftGroups {
         self.ctx.reply(pending.sender, reply);
     }
 
-    pub(super) fn on_corruption(&mut self, partition: Partition, key: Option<&ItemKey>) {
+    fn on_corruption(&mut self, partition: Partition, key: Option<&ItemKey>) {
         self.with_group(partition, |group, ctx| {
             group.on_corruption(ctx, key);
             group.execute_actions(ctx);

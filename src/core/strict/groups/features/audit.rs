@@ -19,14 +19,12 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{Command, Entry, Index};
-use crate::groups::RaftGroups;
 use crate::groups::context::{GroupContext, Job};
 use crate::groups::group::RaftGroup;
+use crate::groups::group_core::GroupCore;
 use crate::groups::membership::snapshot::SNAPSHOT_PAGE_BYTES;
 use crate::groups::messages::SnapshotMessage;
-use crate::storage::{
-    SnapshotCursor, SnapshotPage, StorageResult, StrictStoreReply, StrictStoreRequest,
-};
+use crate::storage::{SnapshotCursor, SnapshotPage, StrictStoreRequest};
 
 /// The interval between audited pages, in milliseconds. Each member reads and sends the page, which
 /// should be negligible next to client traffic.
@@ -133,24 +131,24 @@ impl PageComparison {
         }
         Some((differences, end.cloned()))
     }
-}
 
-impl RaftGroup {
     /// Requests the page after this key from every live full replica, including the local one.
-    fn request_audit_pages(&mut self, ctx: &mut GroupContext, after: Option<ItemKey>) {
-        let Some(comparison) = &mut self.audit_comparison else {
-            return;
-        };
-        let (group, rpc_id, from) = (self.id, (ctx.rng)(), SnapshotCursor::Items { after });
-        comparison.rpc_id = Some(rpc_id);
-        let members = self.raft.members();
+    fn request_audit_pages(
+        &mut self,
+        core: &GroupCore,
+        ctx: &mut GroupContext,
+        after: Option<ItemKey>,
+    ) {
+        let (group, rpc_id, from) = (core.id, (ctx.rng)(), SnapshotCursor::Items { after });
+        self.rpc_id = Some(rpc_id);
+        let members = core.raft.members();
         for member in &members.voters {
             let is_down = ctx.down_nodes.contains(&member.node);
             if member.node != ctx.me.node && !is_down && !members.is_witness(*member) {
                 let request = SnapshotMessage::PageRequest {
                     rpc_id,
                     from: from.clone(),
-                    applied: comparison.log_index,
+                    applied: self.log_index,
                 };
                 ctx.message(member.node, group, request);
             }
@@ -159,75 +157,71 @@ impl RaftGroup {
             StrictStoreRequest::ReadSnapshotPage { group, from, max_bytes: SNAPSHOT_PAGE_BYTES };
         ctx.submit_to_store(read, Job::Audit(group, rpc_id));
     }
-
-    /// Consumes a page that was requested for the audit. Returns any other page to the caller.
-    pub fn accept_audit_page(
-        &mut self,
-        from: NodeId,
-        rpc_id: u64,
-        page: SnapshotPage,
-    ) -> Option<SnapshotPage> {
-        let comparison = self.audit_comparison.as_mut();
-        let Some(comparison) = comparison.filter(|comparison| comparison.rpc_id == Some(rpc_id))
-        else {
-            return Some(page);
-        };
-        if page.state.applied.0 >= comparison.log_index && page.catch_up_index <= self.commit_index
-        {
-            comparison.pages.insert(from, page);
-        }
-        None
-    }
 }
 
-impl RaftGroups {
+impl ReplicaAudit {
+    /// Returns the number of mismatches reported so far.
+    pub fn mismatch_count(&self) -> u64 {
+        self.mismatch_count
+    }
+
     /// Runs the next step of the replica audit if it is due.
-    pub(crate) fn tick_audit(&mut self) {
-        let now_ms = self.ctx.now_ms();
-        if now_ms < self.audit.due_ms {
+    pub(crate) fn tick(
+        &mut self,
+        ctx: &mut GroupContext,
+        groups: &mut BTreeMap<Partition, RaftGroup>,
+    ) {
+        let now_ms = ctx.now_ms();
+        if now_ms < self.due_ms {
             return;
         }
         let has_recent_write =
-            (self.ctx.last_write_ms).is_some_and(|at_ms| now_ms < at_ms + RECENT_WRITE_WINDOW_MS);
-        let (partition, after) = self.audit.cursor.clone();
-        let group = self.groups.get_mut(&partition);
-        let Some(group) = group.filter(|group| group.audit_comparison.is_some()) else {
+            (ctx.last_write_ms).is_some_and(|at_ms| now_ms < at_ms + RECENT_WRITE_WINDOW_MS);
+        let (partition, after) = self.cursor.clone();
+        let group = groups.get_mut(&partition);
+        let Some(RaftGroup { core, audit_comparison: slot @ Some(_), .. }) = group else {
             if has_recent_write {
-                self.begin_comparison();
+                self.begin_comparison(ctx, groups);
             }
             return;
         };
-        let is_requested =
-            (group.audit_comparison.as_ref()).is_some_and(|comparison| comparison.rpc_id.is_some());
-        if !is_requested && has_recent_write && group.is_leader {
-            self.audit.due_ms = now_ms + AUDIT_STEP_DELAY_MS;
-            return group.request_audit_pages(&mut self.ctx, after);
+        let is_requested = slot.as_ref().is_some_and(|comparison| comparison.rpc_id.is_some());
+        if !is_requested
+            && has_recent_write
+            && core.is_leader
+            && let Some(comparison) = slot
+        {
+            self.due_ms = now_ms + AUDIT_STEP_DELAY_MS;
+            return comparison.request_audit_pages(core, ctx, after);
         }
-        self.audit.due_ms = now_ms + self.audit.interval_ms;
-        if let Some(comparison) = group.audit_comparison.take().filter(|_| is_requested) {
-            self.end_comparison(&comparison);
+        self.due_ms = now_ms + self.interval_ms;
+        if let Some(comparison) = slot.take().filter(|_| is_requested) {
+            self.end_comparison(ctx, &comparison);
         }
     }
 
     /// Starts a comparison at the commit index of the next group that this node leads, beginning at
     /// the audit cursor.
-    fn begin_comparison(&mut self) {
-        let current = self.audit.cursor.0;
-        let later = self.groups.range(current..);
-        let earlier = self.groups.range((Bound::Unbounded, Bound::Excluded(current)));
-        let led_partition = later.chain(earlier).find(|(_, group)| group.is_leader);
+    fn begin_comparison(
+        &mut self,
+        ctx: &mut GroupContext,
+        groups: &mut BTreeMap<Partition, RaftGroup>,
+    ) {
+        let current = self.cursor.0;
+        let later = groups.range(current..);
+        let earlier = groups.range((Bound::Unbounded, Bound::Excluded(current)));
+        let led_partition = later.chain(earlier).find(|(_, group)| group.core.is_leader);
         let led_partition = led_partition.map(|(partition, _)| *partition);
-        self.audit.due_ms = self.ctx.now_ms() + AUDIT_STEP_DELAY_MS;
-        let Some(group) = led_partition.and_then(|partition| self.groups.get_mut(&partition))
-        else {
+        self.due_ms = ctx.now_ms() + AUDIT_STEP_DELAY_MS;
+        let Some(group) = led_partition.and_then(|partition| groups.get_mut(&partition)) else {
             return;
         };
-        if group.id != current {
-            self.audit.cursor = (group.id, None);
-            self.audit.unconfirmed.clear();
+        if group.core.id != current {
+            self.cursor = (group.core.id, None);
+            self.unconfirmed.clear();
         }
         group.audit_comparison = Some(Box::new(PageComparison {
-            log_index: group.commit_index,
+            log_index: group.core.commit_index,
             changed_keys: BTreeSet::new(),
             changed_bytes: 0,
             rpc_id: None,
@@ -237,48 +231,47 @@ impl RaftGroups {
 
     /// Reports rows that differed twice in a row. After a first mismatch, compares the same page
     /// again.
-    fn end_comparison(&mut self, comparison: &PageComparison) {
-        let partition = self.audit.cursor.0;
-        let (differences, end) = comparison.find_mismatches(self.ctx.me.node).unwrap_or_default();
-        let unconfirmed = std::mem::take(&mut self.audit.unconfirmed);
+    fn end_comparison(&mut self, ctx: &mut GroupContext, comparison: &PageComparison) {
+        let partition = self.cursor.0;
+        let (differences, end) = comparison.find_mismatches(ctx.me.node).unwrap_or_default();
+        let unconfirmed = std::mem::take(&mut self.unconfirmed);
         if unconfirmed.is_empty() && !differences.is_empty() {
             // A single mismatch may be transient: the member may be deleting its rows, or have
             // repaired one with a newer item.
-            self.audit.unconfirmed = differences;
+            self.unconfirmed = differences;
             return;
         }
         let confirmed: Vec<&RowMismatch> = differences.intersection(&unconfirmed).collect();
-        self.audit.mismatch_count += confirmed.len() as u64;
+        self.mismatch_count += confirmed.len() as u64;
         for node_mismatches in confirmed.chunk_by(|one, other| one.0 == other.0) {
             let (node, key) = node_mismatches[0];
-            self.ctx.log_fault(format!(
+            ctx.log_fault(format!(
                 "copies of strict items differ: in partition {}, node {node} does not have {} rows as \
                  this node has them, first {key:?}; see \"Copies differ\" in docs/operating.md",
                 partition.0,
                 node_mismatches.len()
             ));
         }
-        self.audit.cursor = match end {
+        self.cursor = match end {
             Some(key) => (partition, Some(key)),
             None => (Partition(partition.0.wrapping_add(1)), None),
         };
     }
+}
 
-    /// Handles the audit page read from the local store.
-    pub(crate) fn on_audit_page_read(
-        &mut self,
-        (partition, rpc_id): (Partition, u64),
-        reply: StorageResult,
-    ) {
-        if let (Some(group), Ok(StrictStoreReply::SnapshotPage(page))) =
-            (self.groups.get_mut(&partition), reply)
-        {
-            group.accept_audit_page(self.ctx.me.node, rpc_id, *page);
-        }
+/// Consumes a page that was requested for the audit. Returns any other page to the caller.
+pub(crate) fn accept_page(
+    comparison: Option<&mut PageComparison>,
+    core: &GroupCore,
+    from: NodeId,
+    rpc_id: u64,
+    page: SnapshotPage,
+) -> Option<SnapshotPage> {
+    let Some(comparison) = comparison.filter(|comparison| comparison.rpc_id == Some(rpc_id)) else {
+        return Some(page);
+    };
+    if page.state.applied.0 >= comparison.log_index && page.catch_up_index <= core.commit_index {
+        comparison.pages.insert(from, page);
     }
-
-    /// Returns how many rows the audit has found to differ between this node and another replica.
-    pub fn rows_differing(&self) -> u64 {
-        self.audit.mismatch_count
-    }
+    None
 }

@@ -42,12 +42,6 @@ impl Coordinators {
     }
 }
 
-impl GroupContext {
-    fn coordinator_env(&mut self) -> CoordinatorEnv<'_> {
-        CoordinatorEnv { now_ms: self.now.monotonic_ms, time_us: self.time_us, rng: &mut *self.rng }
-    }
-}
-
 impl RaftGroups {
     /// Starts a coordinator for a client's transaction.
     pub(crate) fn start_transaction(&mut self, client: u64, request: Request, timeout_ms: u64) {
@@ -55,7 +49,7 @@ impl RaftGroups {
             return;
         };
         let mut actions = Vec::new();
-        let mut env = self.ctx.coordinator_env();
+        let mut env = coordinator_env(&mut self.ctx);
         let attempt = &request.attempt;
         let coordinator =
             Coordinator::begin(*transaction, attempt, timeout_ms, &mut env, &mut actions);
@@ -75,7 +69,7 @@ impl RaftGroups {
         }
         let mut actions = Vec::new();
         let coordinator =
-            Coordinator::recover(txn, decision, &mut self.ctx.coordinator_env(), &mut actions);
+            Coordinator::recover(txn, decision, &mut coordinator_env(&mut self.ctx), &mut actions);
         let coordinator_id = self.coordinators.insert(RunningCoordinator {
             coordinator,
             client: None,
@@ -124,7 +118,7 @@ impl RaftGroups {
     ) {
         let mut actions = Vec::new();
         if let Some(running) = self.coordinators.running.get_mut(&coordinator_id) {
-            let mut env = self.ctx.coordinator_env();
+            let mut env = coordinator_env(&mut self.ctx);
             let coordinator = &mut running.coordinator;
             coordinator.on_response(step_id, response, &mut env, &mut actions);
             self.execute_coordinator_actions(coordinator_id, actions);
@@ -136,7 +130,7 @@ impl RaftGroups {
         let mut due = Vec::new();
         for (coordinator_id, running) in &mut self.coordinators.running {
             let mut actions = Vec::new();
-            let mut env = self.ctx.coordinator_env();
+            let mut env = coordinator_env(&mut self.ctx);
             running.coordinator.tick(&mut env, &mut actions);
             if !actions.is_empty() || running.coordinator.is_finished() {
                 due.push((*coordinator_id, actions));
@@ -184,4 +178,8 @@ impl RaftGroups {
         }
         true
     }
+}
+
+fn coordinator_env(ctx: &mut GroupContext) -> CoordinatorEnv<'_> {
+    CoordinatorEnv { now_ms: ctx.now.monotonic_ms, time_us: ctx.time_us, rng: &mut *ctx.rng }
 }

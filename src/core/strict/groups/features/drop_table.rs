@@ -16,11 +16,11 @@ use kinfold_causality::range::KeyRange;
 
 use crate::entry::{Command, Index, TableDrop};
 use crate::evaluate::DEDUP_RETENTION_US;
-use crate::groups::RaftGroups;
 use crate::groups::context::{GroupContext, Job, PendingRequest};
-use crate::groups::group::{RaftGroup, send_responses};
+use crate::groups::group::{LocalGroups, RaftGroup};
+use crate::groups::group_core::GroupCore;
+use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
 use crate::groups::requests::response_queue::PendingResponse;
-use crate::groups::requests::{DEDUP_EXPIRY_INTERVAL_US, reject};
 use crate::request::{
     RangeScan, RangeScanPage, RequestKind, Response, ScanProjection, WriteOutcome,
 };
@@ -54,6 +54,73 @@ impl GroupPurge {
     pub fn reset(&mut self) {
         self.proposed.clear();
         self.last_batch_index = 0;
+    }
+
+    /// Returns true if a committed or proposed entry drops the table.
+    pub(super) fn is_dropped(&self, core: &GroupCore, table: TableId) -> bool {
+        core.state.dropped_tables.contains(table) || self.proposed.contains(&table)
+    }
+
+    /// Proposes an entry that drops the table and deletes the scanned items.
+    pub fn propose_drop(
+        &mut self,
+        core: &mut GroupCore,
+        ctx: &mut GroupContext,
+        table: TableId,
+        pending: Option<PendingRequest>,
+        page: RangeScanPage,
+    ) {
+        let mut keys: BTreeSet<ItemKey> = page.items.into_iter().map(|(key, _)| key).collect();
+        // Include writes that the store has not applied yet. No write to the table can follow this
+        // entry.
+        let newer = core.overlay.items(&KeyRange::for_table(table), Index::MAX);
+        let is_last_batch = page.resume_after.is_none() && newer.len() <= PURGE_BATCH_SIZE as usize;
+        if is_last_batch {
+            let newer = newer.into_iter().filter(|(_, (_, item))| item.is_some());
+            keys.extend(newer.map(|(key, _)| key));
+        }
+        let dropped = TableDrop {
+            table,
+            dropped_at_us: ctx.time_us,
+            keys: keys.into_iter().collect(),
+            is_last_batch,
+        };
+        let command = Command::DropTable(Arc::new(dropped));
+        let Some(index) = core.propose(ctx.now_ms(), command) else {
+            self.last_batch_index = 0;
+            if let Some(pending) = pending {
+                core.park(ctx, pending);
+            }
+            return;
+        };
+        self.proposed.insert(table);
+        self.last_batch_index = index;
+        let Some(pending) = pending else {
+            return;
+        };
+        let version = core.overlay.version(index);
+        let ready = PendingResponse {
+            sender: pending.sender,
+            response: Response::Written {
+                outcome: WriteOutcome::Done { version },
+                returned_item: None,
+            },
+            is_logged: true,
+        };
+        core.respond_after(ctx, index, 0, ready);
+    }
+
+    /// Returns true if the request accesses a dropped table and must be rejected.
+    pub(crate) fn targets_dropped_table(&self, core: &GroupCore, pending: &PendingRequest) -> bool {
+        let request = &pending.request;
+        match &request.kind {
+            RequestKind::DropTable => false,
+            RequestKind::Transact(transaction) => {
+                let mut parts = transaction.parts.iter();
+                parts.any(|part| self.is_dropped(core, part.key.table()))
+            }
+            _ => self.is_dropped(core, request.key.table()),
+        }
     }
 }
 
@@ -91,6 +158,12 @@ impl PurgeScheduler {
     fn is_due(&self, now_ms: u64) -> bool {
         (!self.groups.is_empty() || self.needs_gc) && now_ms >= self.due_ms
     }
+
+    /// Handles the result of a garbage collection pass, and schedules another unless it finished.
+    pub(crate) fn on_garbage_collected(&mut self, reply: StorageResult) {
+        self.is_gc_running = false;
+        self.needs_gc |= !matches!(reply, Ok(StrictStoreReply::Done));
+    }
 }
 
 /// Returns true if a group still has items or deduplication records of dropped tables.
@@ -99,208 +172,93 @@ fn has_data_to_purge(dropped_tables: &DroppedTables, dedup_horizon_us: u64) -> b
         || !dropped_tables.is_empty() && dropped_tables.last_drop_us() >= dedup_horizon_us
 }
 
-impl RaftGroup {
-    /// Returns true if a committed or proposed entry drops the table.
-    pub(crate) fn is_dropped(&self, table: TableId) -> bool {
-        self.state.dropped_tables.contains(table) || self.purge.proposed.contains(&table)
+/// Advances the purges of dropped tables and the store's garbage collection, if due.
+pub(crate) fn tick(ctx: &mut GroupContext, groups: &mut LocalGroups<'_>) {
+    let now_ms = ctx.now_ms();
+    if ctx.bootstrap_id == 0 || !ctx.purges.is_due(now_ms) {
+        return;
     }
-
-    /// Handles a request to drop the table of the request's key.
-    pub(crate) fn drop_table(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
-        let table = pending.request.key.table();
-        self.scan_dropped_table(ctx, table, Some(pending));
-    }
-
-    /// Scans for the next batch of a dropped table's items.
-    fn scan_dropped_table(
-        &mut self,
-        ctx: &mut GroupContext,
-        table: TableId,
-        pending: Option<PendingRequest>,
-    ) {
-        let read = StrictStoreRequest::Scan {
-            group: self.id,
-            scan: RangeScan {
-                range: KeyRange::for_table(table),
-                reverse: false,
-                limit: PURGE_BATCH_SIZE,
-                max_bytes: PURGE_BATCH_BYTES,
-                projection: ScanProjection::Metadata,
-                background: pending.is_none(),
-            },
-        };
-        let job = Job::ScanDroppedTable { group: self.id, epoch: self.epoch, table, pending };
-        let job_id = ctx.submit_to_store(read, job);
-        self.overlay.begin_read(job_id);
-    }
-
-    /// Handles the scanned batch of a dropped table's items by proposing their deletion.
-    pub fn on_dropped_table_scanned(
-        &mut self,
-        ctx: &mut GroupContext,
-        job: u64,
-        (epoch, table, pending): (u64, TableId, Option<PendingRequest>),
-        reply: StorageResult,
-    ) {
-        match (reply, pending) {
-            (_, pending) if epoch != self.epoch || !self.raft.can_serve() => {
-                if let Some(pending) = pending {
-                    self.dispatch_request(ctx, pending);
-                }
+    let partitions: Vec<Partition> = ctx.purges.groups.iter().copied().collect();
+    let mut active_purges = 0;
+    for partition in partitions {
+        if active_purges >= MAX_CONCURRENT_PURGES {
+            break;
+        }
+        match groups.get_or_start(ctx, partition).and_then(|group| advance_purge(group, ctx)) {
+            Some(is_busy) => active_purges += usize::from(is_busy),
+            None => {
+                ctx.purges.groups.remove(&partition);
+                ctx.purges.needs_gc = true;
             }
-            (Ok(StrictStoreReply::ScanPage(page)), pending) => {
-                self.propose_drop(ctx, table, pending, page)
-            }
-            (Err(error), Some(pending)) => reject(ctx, &pending, error.into()),
-            // After a failed background read, the purge is left to the next leader.
-            (_, _) => {}
-        }
-        self.overlay.end_read(job);
-        self.execute_actions(ctx);
-    }
-
-    /// Proposes an entry that drops the table and deletes the scanned items.
-    fn propose_drop(
-        &mut self,
-        ctx: &mut GroupContext,
-        table: TableId,
-        pending: Option<PendingRequest>,
-        page: RangeScanPage,
-    ) {
-        let mut keys: BTreeSet<ItemKey> = page.items.into_iter().map(|(key, _)| key).collect();
-        // Include writes that the store has not applied yet. No write to the table can follow this
-        // entry.
-        let newer = self.overlay.items(&KeyRange::for_table(table), Index::MAX);
-        let is_last_batch = page.resume_after.is_none() && newer.len() <= PURGE_BATCH_SIZE as usize;
-        if is_last_batch {
-            let newer = newer.into_iter().filter(|(_, (_, item))| item.is_some());
-            keys.extend(newer.map(|(key, _)| key));
-        }
-        let dropped = TableDrop {
-            table,
-            dropped_at_us: ctx.time_us,
-            keys: keys.into_iter().collect(),
-            is_last_batch,
-        };
-        let command = Command::DropTable(Arc::new(dropped));
-        let proposed = self.raft.propose(ctx.now_ms(), command, &mut self.actions);
-        let Some(index) = proposed else {
-            self.purge.last_batch_index = 0;
-            if let Some(pending) = pending {
-                self.park(ctx, pending);
-            }
-            return;
-        };
-        self.last_proposed_index = index;
-        self.purge.proposed.insert(table);
-        self.purge.last_batch_index = index;
-        let Some(pending) = pending else {
-            return;
-        };
-        let version = self.overlay.version(index);
-        let ready = PendingResponse {
-            sender: pending.sender,
-            response: Response::Written {
-                outcome: WriteOutcome::Done { version },
-                returned_item: None,
-            },
-            is_logged: true,
-        };
-        let mut released = Vec::new();
-        self.responses.add(index, 0, ready, &mut released);
-        send_responses(ctx, released);
-    }
-
-    /// Returns true if the request accesses a dropped table and must be rejected.
-    pub(crate) fn targets_dropped_table(&self, pending: &PendingRequest) -> bool {
-        let request = &pending.request;
-        match &request.kind {
-            RequestKind::DropTable => false,
-            RequestKind::Transact(transaction) => {
-                let mut parts = transaction.parts.iter();
-                parts.any(|part| self.is_dropped(part.key.table()))
-            }
-            _ => self.is_dropped(request.key.table()),
         }
     }
-
-    /// Runs the next purge step if this member is the leader. Returns whether it is deleting items,
-    /// or `None` if the purge is complete.
-    fn advance_purge(&mut self, ctx: &mut GroupContext) -> Option<bool> {
-        let dropped_tables = &self.state.dropped_tables;
-        if !has_data_to_purge(dropped_tables, self.state.dedup_horizon_us) {
-            return None;
-        }
-        let (table_to_purge, last_drop_us) =
-            (dropped_tables.next_to_purge(), dropped_tables.last_drop_us());
-        let expire_before_us =
-            (ctx.time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
-        let should_expire =
-            expire_before_us > last_drop_us && last_drop_us >= self.proposed_dedup_horizon_us;
-        if table_to_purge.is_none() && !should_expire {
-            return Some(false);
-        }
-        if !self.is_leader || !self.raft.can_serve() {
-            if self.raft.leader().is_none() {
-                self.request_election(ctx);
-                self.execute_actions(ctx);
-            }
-            return Some(false);
-        }
-        if should_expire {
-            self.propose_dedup_expiry(ctx.now_ms(), expire_before_us);
-        }
-        let is_ready =
-            self.purge.last_batch_index <= self.store_applied.0 && !self.overlay.is_full();
-        if let (Some(table), true) = (table_to_purge, is_ready) {
-            self.purge.last_batch_index = Index::MAX;
-            self.scan_dropped_table(ctx, table, None);
-        }
-        self.execute_actions(ctx);
-        Some(table_to_purge.is_some())
+    let purges = &mut ctx.purges;
+    purges.due_ms = now_ms
+        + if active_purges > 0 || purges.needs_gc {
+            PURGE_INTERVAL_MS
+        } else {
+            DEDUP_CHECK_INTERVAL_MS
+        };
+    if purges.needs_gc && !purges.is_gc_running {
+        (purges.needs_gc, purges.is_gc_running) = (false, true);
+        ctx.submit_to_store(StrictStoreRequest::CollectGarbage, Job::CollectGarbage);
     }
 }
 
-impl RaftGroups {
-    /// Advances the purges of dropped tables and the store's garbage collection, if due.
-    pub(crate) fn tick_purges(&mut self) {
-        let now_ms = self.ctx.now_ms();
-        if self.ctx.bootstrap_id == 0 || !self.ctx.purges.is_due(now_ms) {
-            return;
-        }
-        let groups: Vec<Partition> = self.ctx.purges.groups.iter().copied().collect();
-        let mut active_purges = 0;
-        for partition in groups {
-            if active_purges >= MAX_CONCURRENT_PURGES {
-                break;
-            }
-            let mut status = None;
-            self.with_group(partition, |group, ctx| status = group.advance_purge(ctx));
-            match status {
-                Some(is_busy) => active_purges += usize::from(is_busy),
-                None => {
-                    self.ctx.purges.groups.remove(&partition);
-                    self.ctx.purges.needs_gc = true;
-                }
-            }
-        }
-        let purges = &mut self.ctx.purges;
-        purges.due_ms = now_ms
-            + if active_purges > 0 || purges.needs_gc {
-                PURGE_INTERVAL_MS
-            } else {
-                DEDUP_CHECK_INTERVAL_MS
-            };
-        if purges.needs_gc && !purges.is_gc_running {
-            (purges.needs_gc, purges.is_gc_running) = (false, true);
-            self.ctx.submit_to_store(StrictStoreRequest::CollectGarbage, Job::CollectGarbage);
-        }
-    }
+/// Scans for the next batch of a dropped table's items.
+pub(crate) fn scan_dropped_table(
+    core: &mut GroupCore,
+    ctx: &mut GroupContext,
+    table: TableId,
+    pending: Option<PendingRequest>,
+) {
+    let read = StrictStoreRequest::Scan {
+        group: core.id,
+        scan: RangeScan {
+            range: KeyRange::for_table(table),
+            reverse: false,
+            limit: PURGE_BATCH_SIZE,
+            max_bytes: PURGE_BATCH_BYTES,
+            projection: ScanProjection::Metadata,
+            background: pending.is_none(),
+        },
+    };
+    let job = Job::ScanDroppedTable { group: core.id, epoch: core.epoch, table, pending };
+    core.submit_read(ctx, read, job);
+}
 
-    /// Handles the result of a garbage collection pass, and schedules another unless it finished.
-    pub(crate) fn on_garbage_collected(&mut self, reply: StorageResult) {
-        let purges = &mut self.ctx.purges;
-        purges.is_gc_running = false;
-        purges.needs_gc |= !matches!(reply, Ok(StrictStoreReply::Done));
+/// Runs the next purge step if this member is the leader. Returns whether it is deleting items,
+/// or `None` if the purge is complete.
+fn advance_purge(group: &mut RaftGroup, ctx: &mut GroupContext) -> Option<bool> {
+    let RaftGroup { core, purge, .. } = group;
+    let dropped_tables = &core.state.dropped_tables;
+    if !has_data_to_purge(dropped_tables, core.state.dedup_horizon_us) {
+        return None;
     }
+    let (table_to_purge, last_drop_us) =
+        (dropped_tables.next_to_purge(), dropped_tables.last_drop_us());
+    let expire_before_us =
+        (ctx.time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
+    let should_expire =
+        expire_before_us > last_drop_us && last_drop_us >= core.proposed_dedup_horizon_us;
+    if table_to_purge.is_none() && !should_expire {
+        return Some(false);
+    }
+    if !core.is_leader || !core.raft.can_serve() {
+        if core.raft.leader().is_none() {
+            core.request_election(ctx);
+            group.execute_actions(ctx);
+        }
+        return Some(false);
+    }
+    if should_expire {
+        core.propose_dedup_expiry(ctx.now_ms(), expire_before_us);
+    }
+    let is_ready = purge.last_batch_index <= core.store_applied.0 && !core.overlay.is_full();
+    if let (Some(table), true) = (table_to_purge, is_ready) {
+        purge.last_batch_index = Index::MAX;
+        scan_dropped_table(core, ctx, table, None);
+    }
+    group.execute_actions(ctx);
+    Some(table_to_purge.is_some())
 }

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use crate::groups::RaftGroups;
-use crate::groups::context::{Job, PendingRequest, RequestSender};
+use crate::groups::context::{GroupContext, Job, PendingRequest, RequestSender};
+use crate::groups::group::LocalGroups;
 use crate::request::{Item, Request, RequestAttempt, RequestKind, Version};
 use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 
@@ -178,58 +178,60 @@ impl ExpirySweep {
     }
 }
 
-impl RaftGroups {
-    /// Queries the store for expired items, if any are expected.
-    pub(crate) fn tick_expiry(&mut self) {
-        let (now_ms, now_us) = (self.ctx.now_ms(), self.ctx.time_us);
-        let sweep = &mut self.ctx.expiry_sweep;
-        if self.ctx.bootstrap_id == 0 || !sweep.is_due(now_ms, now_us) {
+/// Queries the store for expired items, if any are expected.
+pub(crate) fn tick(ctx: &mut GroupContext) {
+    let (now_ms, now_us) = (ctx.now_ms(), ctx.time_us);
+    let sweep = &mut ctx.expiry_sweep;
+    if ctx.bootstrap_id == 0 || !sweep.is_due(now_ms, now_us) {
+        return;
+    }
+    (sweep.is_query_in_flight, sweep.earliest_new_expiry_us) = (true, None);
+    let request =
+        StrictStoreRequest::NextExpiries { from_us: sweep.cursor_us, limit: EXPIRY_BATCH_SIZE };
+    ctx.submit_to_store(request, Job::FindExpired);
+}
+
+/// Reads each expired item that the store has reported, which makes its leader delete it.
+pub(crate) fn on_expiries_read(
+    ctx: &mut GroupContext,
+    groups: &mut LocalGroups<'_>,
+    reply: StorageResult,
+) {
+    let (now_ms, now_us) = (ctx.now_ms(), ctx.time_us);
+    let expiries = match reply {
+        Ok(StrictStoreReply::Expiries(expiries)) => expiries,
+        // The store logs its own errors.
+        _ => {
+            ctx.expiry_sweep.is_query_in_flight = false;
+            ctx.expiry_sweep.next_query_ms = now_ms + SWEEP_RETRY_MS;
             return;
         }
-        (sweep.is_query_in_flight, sweep.earliest_new_expiry_us) = (true, None);
-        let request =
-            StrictStoreRequest::NextExpiries { from_us: sweep.cursor_us, limit: EXPIRY_BATCH_SIZE };
-        self.ctx.submit_to_store(request, Job::FindExpired);
-    }
+    };
+    ctx.expiry_sweep.on_query_result(now_ms, now_us, &expiries);
 
-    /// Reads each expired item that the store has reported, which makes its leader delete it.
-    pub(crate) fn on_expiries_read(&mut self, reply: StorageResult) {
-        let (now_ms, now_us) = (self.ctx.now_ms(), self.ctx.time_us);
-        let expiries = match reply {
-            Ok(StrictStoreReply::Expiries(expiries)) => expiries,
-            // The store logs its own errors.
-            _ => {
-                self.ctx.expiry_sweep.is_query_in_flight = false;
-                self.ctx.expiry_sweep.next_query_ms = now_ms + SWEEP_RETRY_MS;
-                return;
-            }
+    for (_, partition, key) in
+        expiries.into_iter().filter(|(expires_at_us, ..)| *expires_at_us <= now_us)
+    {
+        let Some(group) = groups.get_or_start(ctx, partition) else {
+            continue;
         };
-        self.ctx.expiry_sweep.on_query_result(now_ms, now_us, &expiries);
-        let down = self.ctx.down_nodes.clone();
-        for (_, partition, key) in
-            expiries.into_iter().filter(|(expires_at_us, ..)| *expires_at_us <= now_us)
+        let leader = group.core.raft.leader();
+        if group.core.is_leader || leader.is_none_or(|leader| ctx.down_nodes.contains(&leader.node))
         {
-            let is_led_elsewhere = self.group(partition).is_none_or(|group| {
-                let leader = group.raft.leader().map(|leader| leader.node);
-                !group.is_leader && leader.is_some_and(|leader| !down.contains(&leader))
-            });
-            if !is_led_elsewhere {
-                let read = self.internal_read(partition, key);
-                self.serve(read);
-            }
+            group.serve(ctx, internal_read(ctx, partition, key));
         }
     }
+}
 
-    /// Creates a read request that has no client.
-    fn internal_read(&self, partition: Partition, key: ItemKey) -> PendingRequest {
-        let request =
-            Request { partition, key, kind: RequestKind::Get, attempt: RequestAttempt::WITHOUT_ID };
-        PendingRequest {
-            // RPC id 0 is reserved for internal reads; client requests have higher ids.
-            sender: RequestSender { node: self.ctx.me.node, rpc_id: 0 },
-            request: Arc::new(request),
-            deadline_ms: self.ctx.now_ms() + SWEEP_RETRY_MS,
-            _permit: None,
-        }
+/// Creates a read request that has no client.
+fn internal_read(ctx: &GroupContext, partition: Partition, key: ItemKey) -> PendingRequest {
+    let request =
+        Request { partition, key, kind: RequestKind::Get, attempt: RequestAttempt::WITHOUT_ID };
+    PendingRequest {
+        // RPC id 0 is reserved for internal reads; client requests have higher ids.
+        sender: RequestSender { node: ctx.me.node, rpc_id: 0 },
+        request: Arc::new(request),
+        deadline_ms: ctx.now_ms() + SWEEP_RETRY_MS,
+        _permit: None,
     }
 }

@@ -16,7 +16,7 @@ use kinfold_causality::id::{ItemKey, Partition};
 use crate::entry::Index;
 use crate::evaluate::Evaluation;
 use crate::groups::context::{GroupContext, Job, PendingRequest};
-use crate::groups::group::{RaftGroup, send_responses};
+use crate::groups::group::RaftGroup;
 use crate::groups::requests::response_queue::{PendingResponse, ReadRound};
 use crate::groups::requests::{generate_request_id, reject};
 use crate::request::{
@@ -186,7 +186,7 @@ impl RaftGroup {
         round: Option<ReadRound>,
         intent: WriteIntent,
     ) {
-        let group_version = self.overlay.version(self.commit_index);
+        let group_version = self.core.overlay.version(self.core.commit_index);
         let is_expiry_sweep = (pending.sender.node, pending.sender.rpc_id) == (ctx.me.node, 0);
         if is_expiry_sweep {
             // The expiry sweep found an overdue intent, so resolve it.
@@ -203,13 +203,13 @@ impl RaftGroup {
         let query = status_request(&intent.txn, StatusRequester::Reader);
         let timeout_ms = pending.deadline_ms.saturating_sub(ctx.now_ms());
         let internal = InternalRequest::StatusForRead {
-            epoch: self.epoch,
+            epoch: self.core.epoch,
             round,
             pending,
             intent: Box::new(intent),
             group_version,
         };
-        ctx.send_internal_request(Job::InternalRequest(self.id, internal), query, timeout_ms);
+        ctx.send_internal_request(Job::InternalRequest(self.core.id, internal), query, timeout_ms);
     }
 
     /// Handles a step that evaluation requires before the request can proceed. Returns the request
@@ -224,22 +224,22 @@ impl RaftGroup {
             // The item expired and a transaction is rewriting it. Retry the read later to see the
             // result.
             Evaluation::BlockedByIntent(_) if pending.request.kind.is_read() => {
-                self.park(ctx, pending)
+                self.core.park(ctx, pending)
             }
             Evaluation::BlockedByIntent(intent) => {
                 let key = pending.request.key.clone();
                 self.wait_for_intent(ctx, &key, intent.txn, Some(pending));
             }
             Evaluation::UnresolvedIntents(decision) => {
-                let txn = decision.attempt(&pending.request.key, self.id);
+                let txn = decision.attempt(&pending.request.key, self.core.id);
                 ctx.abandoned_transactions.extend(txn.map(|txn| (txn, *decision)));
             }
             Evaluation::NeedsDedupExpiry { until_us } => {
-                self.propose_dedup_expiry(ctx.now_ms(), until_us);
-                if self.proposed_dedup_horizon_us >= until_us {
+                self.core.propose_dedup_expiry(ctx.now_ms(), until_us);
+                if self.core.proposed_dedup_horizon_us >= until_us {
                     return Some(pending);
                 }
-                self.park(ctx, pending);
+                self.core.park(ctx, pending);
             }
             _ => return Some(pending),
         }
@@ -247,7 +247,7 @@ impl RaftGroup {
     }
 
     /// Starts resolving a blocking or overdue intent, and queues the blocked request, if any.
-    pub(crate) fn wait_for_intent(
+    pub(super) fn wait_for_intent(
         &mut self,
         ctx: &mut GroupContext,
         key: &ItemKey,
@@ -255,7 +255,7 @@ impl RaftGroup {
         pending: Option<PendingRequest>,
     ) {
         if let Some(pending) = &pending {
-            ctx.deadlines.insert((pending.deadline_ms, self.id));
+            ctx.deadlines.insert((pending.deadline_ms, self.core.id));
         }
         if let Some(blocking) = self.intents.blocking.get_mut(key) {
             if blocking.txn != txn {
@@ -277,7 +277,7 @@ impl RaftGroup {
         txn: TransactionAttempt,
     ) {
         let internal =
-            Job::InternalRequest(self.id, InternalRequest::StatusForCleanup { key, txn });
+            Job::InternalRequest(self.core.id, InternalRequest::StatusForCleanup { key, txn });
         ctx.send_internal_request(
             internal,
             status_request(&txn, StatusRequester::BlockedWriter),
@@ -304,14 +304,14 @@ impl RaftGroup {
     }
 
     /// Handles the response to an internal request.
-    pub(crate) fn on_internal_response(
+    pub(super) fn on_internal_response(
         &mut self,
         ctx: &mut GroupContext,
         internal: InternalRequest,
         response: Response,
     ) {
         match internal {
-            InternalRequest::StatusForRead { epoch, pending, .. } if epoch != self.epoch => {
+            InternalRequest::StatusForRead { epoch, pending, .. } if epoch != self.core.epoch => {
                 self.dispatch_request(ctx, pending)
             }
             InternalRequest::StatusForRead { round, pending, intent, group_version, .. } => {
@@ -329,9 +329,10 @@ impl RaftGroup {
             InternalRequest::StatusForCleanup { key, txn } => {
                 self.on_blocking_intent_status(ctx, key, txn, &response)
             }
-            InternalRequest::DeliverOutbox { epoch, .. } if epoch != self.epoch => {}
+            InternalRequest::DeliverOutbox { epoch, .. } if epoch != self.core.epoch => {}
             InternalRequest::DeliverOutbox { to, .. } => {
-                self.on_outbox_response(ctx, to, &response)
+                self.outbox.on_response(to, &response);
+                self.finish_outbox_page(ctx);
             }
             InternalRequest::ResolveIntent { key } => {
                 // Retry the blocked requests. Any that encounters another intent waits again.
@@ -360,7 +361,7 @@ impl RaftGroup {
         };
         let request_id = generate_request_id(ctx);
         let request = Request {
-            partition: self.id,
+            partition: self.core.id,
             key: key.clone(),
             kind: RequestKind::TransactionStep(Box::new(TransactionStep::ResolveIntent {
                 txn,
@@ -371,7 +372,7 @@ impl RaftGroup {
                 ..status_request(&txn, StatusRequester::BlockedWriter).attempt
             },
         };
-        let internal = Job::InternalRequest(self.id, InternalRequest::ResolveIntent { key });
+        let internal = Job::InternalRequest(self.core.id, InternalRequest::ResolveIntent { key });
         ctx.send_internal_request(internal, request, INTENT_REQUEST_TIMEOUT_MS);
     }
 
@@ -409,7 +410,7 @@ impl RaftGroup {
         for txn in undecided.into_values() {
             let internal = InternalRequest::StatusForScan { scan_id, txn };
             ctx.send_internal_request(
-                Job::InternalRequest(self.id, internal),
+                Job::InternalRequest(self.core.id, internal),
                 status_request(&txn, StatusRequester::Reader),
                 timeout_ms,
             );
@@ -473,8 +474,6 @@ impl RaftGroup {
             response: Response::ScanPage(page),
             is_logged: false,
         };
-        let mut released = Vec::new();
-        self.responses.add(pending_scan.required_index, pending_scan.round, ready, &mut released);
-        send_responses(ctx, released);
+        self.core.respond_after(ctx, pending_scan.required_index, pending_scan.round, ready);
     }
 }

@@ -1,4 +1,17 @@
 //! Table features and background checks that build on the replicated log.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `scrub` | background scan for corrupt rows |
+//! | `audit` | consistency check between replicas |
+//! | `expiry` | TTL expiry |
+//! | `drop_table` | purging of dropped tables |
+//! | `derived`, `outbox` | histories, indexes and delivery of global index updates |
+//! | `coordinators` | transaction coordinators |
+//! | `single_group` | transactions within one group |
+//! | `intents` | handling of write intents on the leader |
+//!
+//! This file connects features to the group where a step needs more than its `GroupCore`.
 
 pub(super) mod audit;
 pub(super) mod change_feed;
@@ -10,3 +23,141 @@ pub(super) mod intents;
 pub(super) mod outbox;
 pub(super) mod scrub;
 pub(super) mod single_group;
+
+use kinfold_causality::id::TableId;
+
+use crate::derived::IndexTask;
+use crate::groups::context::{GroupContext, PendingRequest};
+use crate::groups::group::RaftGroup;
+use crate::groups::requests::reject;
+use crate::groups::requests::response_queue::PendingResponse;
+use crate::request::{Rejection, RequestKind, Response};
+use crate::storage::{StorageResult, StrictStoreReply};
+
+impl RaftGroup {
+    /// Handles the scanned batch of a dropped table's items by proposing their deletion.
+    pub fn on_dropped_table_scanned(
+        &mut self,
+        ctx: &mut GroupContext,
+        job: u64,
+        (epoch, table, pending): (u64, TableId, Option<PendingRequest>),
+        reply: StorageResult,
+    ) {
+        match (reply, pending) {
+            (_, pending) if epoch != self.core.epoch || !self.core.raft.can_serve() => {
+                if let Some(pending) = pending {
+                    self.dispatch_request(ctx, pending);
+                }
+            }
+            (Ok(StrictStoreReply::ScanPage(page)), pending) => {
+                self.purge.propose_drop(&mut self.core, ctx, table, pending, page)
+            }
+            (Err(error), Some(pending)) => reject(ctx, &pending, error.into()),
+            // After a failed background read, the purge is left to the next leader.
+            (_, _) => {}
+        }
+        self.core.overlay.end_read(job);
+        self.execute_actions(ctx);
+    }
+
+    /// Handles the store's reply to a change feed or history read.
+    pub fn on_changes_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        job: u64,
+        (epoch, pending): (u64, PendingRequest),
+        reply: StorageResult,
+    ) {
+        match (reply, &pending.request.kind) {
+            _ if epoch != self.core.epoch => self.dispatch_request(ctx, pending),
+            (Ok(StrictStoreReply::Changes(Some(stored))), RequestKind::ReadChanges(query)) => {
+                let table = pending.request.key.table();
+                let batch = change_feed::merge_overlay_changes(&self.core, table, query, stored);
+                ctx.respond(pending.sender, Response::Changes(batch));
+            }
+            (Ok(reply), RequestKind::ReadHistory(..)) => {
+                derived::on_history_read(&self.core, ctx, &pending, reply)
+            }
+            (Ok(StrictStoreReply::Changes(None)), _) => {
+                reject(ctx, &pending, Rejection::CursorExpired)
+            }
+            (Ok(_), _) => {}
+            (Err(error), _) => reject(ctx, &pending, error.into()),
+        }
+        self.core.overlay.end_read(job);
+        self.execute_actions(ctx);
+    }
+
+    /// Executes a table-level index task. Returns any other request to the caller.
+    pub(super) fn run_index_task(
+        &mut self,
+        ctx: &mut GroupContext,
+        pending: PendingRequest,
+    ) -> Option<PendingRequest> {
+        let request = &pending.request;
+        let (RequestKind::IndexTask(task), table) = (&request.kind, request.key.table()) else {
+            return Some(pending);
+        };
+        let is_logged = match &**task {
+            IndexTask::RepairEntry { .. } | IndexTask::DeliverOutbox { .. } => {
+                return Some(pending);
+            }
+            IndexTask::SetDerivation { built_index } => {
+                self.derivations.sync(&mut self.core, &self.purge, ctx, table)
+                    && self.derivations.mark_index_built(&mut self.core, ctx, table, *built_index)
+            }
+            IndexTask::RemoveRows { keys, revision } => {
+                let active = self.derivations.derivation(&self.core, table);
+                let is_outdated =
+                    active.is_some_and(|active| active.derivation.revision > *revision);
+                is_outdated || self.propose_deletes(ctx, keys)
+            }
+        };
+        if !is_logged {
+            self.core.park(ctx, pending);
+            return None;
+        }
+        let active = self.derivations.derivation(&self.core, table);
+        let built = active.iter().flat_map(|active| &active.built_indexes);
+        // Committed facts stay true, so the response needs no ReadIndex round.
+        let ready = PendingResponse {
+            sender: pending.sender,
+            response: Response::BuiltIndexes(built.copied().collect()),
+            is_logged: false,
+        };
+        self.core.respond_after(ctx, self.core.last_proposed_index, 0, ready);
+        None
+    }
+
+    /// Sends a page of outbox records that the store has read, or ends the pass if the read failed.
+    pub(super) fn on_outbox_page_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        (job, epoch): (u64, u64),
+        reply: StorageResult,
+    ) {
+        match reply {
+            _ if epoch != self.core.epoch => {}
+            Ok(StrictStoreReply::ScanPage(stored_page)) if ctx.partitions > 0 => {
+                self.outbox.send_page(&self.core, ctx, stored_page);
+                self.finish_outbox_page(ctx);
+            }
+            other => {
+                if let Ok(StrictStoreReply::Unreadable(_)) = other {
+                    self.on_corruption(ctx, None);
+                }
+                self.outbox.end_pass(ctx.now_ms(), true);
+            }
+        }
+        self.core.overlay.end_read(job);
+        self.execute_actions(ctx);
+    }
+
+    /// Deletes the acknowledged outbox records once all destinations of a page have responded.
+    fn finish_outbox_page(&mut self, ctx: &mut GroupContext) {
+        if let Some(keys) = self.outbox.take_acknowledged() {
+            let is_removed = self.propose_deletes(ctx, &keys);
+            self.outbox.continue_pass(&mut self.core, ctx, is_removed);
+        }
+    }
+}

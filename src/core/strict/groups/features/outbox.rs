@@ -4,17 +4,20 @@
 //! Guarantees: a group with an empty outbox has no delivery timer. A new leader scans the outbox
 //! once, in case its predecessor left records.
 
+use std::sync::Arc;
+
 use kinfold_causality::id::{ItemKey, Partition};
 
 use super::intents::InternalRequest;
 use crate::derived::outbox::{DeliveryPass, OutboxRecord, watermark_key};
 use crate::derived::{IndexTask, index};
+use crate::entry::{Change, Write};
 use crate::groups::context::{GroupContext, Job};
-use crate::groups::group::RaftGroup;
+use crate::groups::group_core::GroupCore;
 use crate::request::{
     RangeScan, RangeScanPage, Request, RequestAttempt, RequestKind, Response, ScanProjection,
 };
-use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
+use crate::storage::StrictStoreRequest;
 
 /// The minimum interval between the starts of two delivery passes, in milliseconds. Records written
 /// meanwhile share one read and one delete entry. A global index should lag by less than a second.
@@ -54,7 +57,8 @@ impl OutboxDelivery {
         due_ms.map(|due_ms| due_ms.max(self.earliest_ms))
     }
 
-    fn end_pass(&mut self, now_ms: u64, has_failed: bool) {
+    /// Ends the current pass, and schedules a retry if it failed.
+    pub fn end_pass(&mut self, now_ms: u64, has_failed: bool) {
         self.pass = None;
         if has_failed {
             (self.due_ms, self.earliest_ms) = (Some(now_ms), now_ms + DELIVERY_RETRY_MS);
@@ -73,66 +77,41 @@ impl OutboxDelivery {
             background: false,
         }
     }
-}
 
-impl RaftGroup {
     /// Starts an outbox delivery pass if one is due.
-    pub(crate) fn tick_outbox(&mut self, ctx: &mut GroupContext) {
+    pub(crate) fn tick(&mut self, core: &mut GroupCore, ctx: &mut GroupContext) {
         let now_ms = ctx.now_ms();
-        if self.outbox.due_ms().is_none_or(|due_ms| now_ms < due_ms) {
+        if self.due_ms().is_none_or(|due_ms| now_ms < due_ms) {
             return;
         }
-        self.outbox = OutboxDelivery {
+        *self = OutboxDelivery {
             earliest_ms: now_ms + MIN_PASS_INTERVAL_MS,
             pass: Some(DeliveryPass::default()),
             ..OutboxDelivery::default()
         };
-        self.read_outbox_page(ctx);
+        self.read_page(core, ctx);
     }
 
-    fn read_outbox_page(&mut self, ctx: &mut GroupContext) {
-        let (group, epoch, scan) = (self.id, self.epoch, self.outbox.next_scan());
+    fn read_page(&mut self, core: &mut GroupCore, ctx: &mut GroupContext) {
+        let (group, epoch, scan) = (core.id, core.epoch, self.next_scan());
         let read = StrictStoreRequest::Scan { group, scan };
-        let job_id = ctx.submit_to_store(read, Job::ReadOutbox { group, epoch });
-        self.overlay.begin_read(job_id);
+        core.submit_read(ctx, read, Job::ReadOutbox { group, epoch });
     }
 
-    /// Sends a page of outbox records that the store has read, or ends the pass if the read failed.
-    pub(crate) fn on_outbox_page_read(
-        &mut self,
-        ctx: &mut GroupContext,
-        (job, epoch): (u64, u64),
-        reply: StorageResult,
-    ) {
-        match reply {
-            _ if epoch != self.epoch => {}
-            Ok(StrictStoreReply::ScanPage(stored_page)) if ctx.partitions > 0 => {
-                let page = self.merge_committed_writes(&self.outbox.next_scan(), stored_page);
-                self.send_outbox_page(ctx, page);
-            }
-            other => {
-                if let Ok(StrictStoreReply::Unreadable(_)) = other {
-                    self.on_corruption(ctx, None);
-                }
-                self.outbox.end_pass(ctx.now_ms(), true);
-            }
-        }
-        self.overlay.end_read(job);
-        self.execute_actions(ctx);
-    }
-
-    fn send_outbox_page(&mut self, ctx: &mut GroupContext, page: RangeScanPage) {
-        let Some(pass) = &mut self.outbox.pass else {
+    /// Sends the records in a page from the store to their index partitions.
+    pub fn send_page(&mut self, core: &GroupCore, ctx: &mut GroupContext, page: RangeScanPage) {
+        let page = core.merge_committed_writes(&self.next_scan(), page);
+        let Some(pass) = &mut self.pass else {
             return;
         };
-        self.outbox.resume_after = page.resume_after;
+        self.resume_after = page.resume_after;
         let partitions = ctx.partitions;
         let records = page.items.iter();
         let records = records.filter_map(|(_, row)| OutboxRecord::decode(&row.value));
         let records =
             records.map(|record| (index::entry_partition(&record.entry_key, partitions), record));
         for (to, records) in pass.send(records) {
-            let (from, epoch) = (self.id, self.epoch);
+            let (from, epoch) = (core.id, core.epoch);
             let request = Request {
                 partition: to,
                 key: watermark_key(from),
@@ -142,35 +121,46 @@ impl RaftGroup {
             let job = Job::InternalRequest(from, InternalRequest::DeliverOutbox { epoch, to });
             ctx.send_internal_request(job, request, DELIVERY_TIMEOUT_MS);
         }
-        self.finish_outbox_page(ctx);
     }
 
-    /// Handles a destination's response to an outbox delivery, or its timeout.
-    pub(crate) fn on_outbox_response(
+    /// Schedules an outbox delivery on the leader if the committed writes include outbox records.
+    pub(crate) fn on_committed(
         &mut self,
-        ctx: &mut GroupContext,
-        to: Partition,
-        response: &Response,
+        core: &GroupCore,
+        ctx: &GroupContext,
+        writes: &[Arc<Write>],
     ) {
-        if let Some(pass) = &mut self.outbox.pass {
-            pass.on_response(to, matches!(response, Response::Written { .. }));
-            self.finish_outbox_page(ctx);
+        let is_outbox_record = |write: &Arc<Write>| {
+            OutboxRecord::is_outbox_key(&write.key) && write.change != Change::Delete
+        };
+        if core.is_leader && writes.iter().any(is_outbox_record) {
+            self.schedule(ctx.now_ms());
         }
     }
 
-    /// Deletes the acknowledged records and continues with the next page, once all destinations
-    /// have responded.
-    fn finish_outbox_page(&mut self, ctx: &mut GroupContext) {
-        let Some(acknowledged) = self.outbox.pass.as_mut().and_then(DeliveryPass::finish_page)
-        else {
-            return;
-        };
-        let keys: Vec<ItemKey> = acknowledged.into_iter().map(OutboxRecord::key).collect();
-        let is_removed = self.propose_deletes(ctx, &keys);
-        if is_removed && self.outbox.resume_after.is_some() {
-            return self.read_outbox_page(ctx);
+    /// Records a destination's response to a delivery, or its timeout.
+    pub fn on_response(&mut self, to: Partition, response: &Response) {
+        if let Some(pass) = &mut self.pass {
+            pass.on_response(to, matches!(response, Response::Written { .. }));
         }
-        let has_failed = self.outbox.pass.as_ref().is_some_and(DeliveryPass::has_failed);
-        self.outbox.end_pass(ctx.now_ms(), has_failed || !is_removed);
+    }
+
+    /// Returns the keys of the page's acknowledged records, or `None` while responses are pending.
+    pub fn take_acknowledged(&mut self) -> Option<Vec<ItemKey>> {
+        Some(self.pass.as_mut()?.finish_page()?.into_iter().map(OutboxRecord::key).collect())
+    }
+
+    /// Reads the next page if the acknowledged records were removed and more follow, or ends the pass.
+    pub fn continue_pass(
+        &mut self,
+        core: &mut GroupCore,
+        ctx: &mut GroupContext,
+        is_removed: bool,
+    ) {
+        if is_removed && self.resume_after.is_some() {
+            return self.read_page(core, ctx);
+        }
+        let has_failed = self.pass.as_ref().is_some_and(DeliveryPass::has_failed);
+        self.end_pass(ctx.now_ms(), has_failed || !is_removed);
     }
 }

@@ -10,8 +10,8 @@ use std::ops::Bound;
 
 use kinfold_causality::id::{ItemKey, Partition};
 
-use crate::groups::RaftGroups;
-use crate::groups::context::Job;
+use crate::groups::context::{GroupContext, Job};
+use crate::groups::group::LocalGroups;
 use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 
 /// The interval between scrub batches, in milliseconds. A batch has up to a thousand rows, so a
@@ -27,47 +27,38 @@ pub(crate) struct ScrubProgress {
     due_ms: u64,
 }
 
-impl RaftGroups {
+impl ScrubProgress {
     /// Starts the next scrub batch if it is due.
-    pub(crate) fn tick_scrub(&mut self) {
-        let now_ms = self.ctx.now_ms();
-        if now_ms < self.scrub.due_ms {
+    pub(crate) fn tick(&mut self, ctx: &mut GroupContext, groups: &LocalGroups<'_>) {
+        let now_ms = ctx.now_ms();
+        if now_ms < self.due_ms {
             return;
         }
-        self.scrub.due_ms = now_ms + SCRUB_INTERVAL_MS;
-        let next = match self.scrub.cursor.take() {
-            Some((group, Some(after))) if self.is_member(group) => Some((group, Some(after))),
+        self.due_ms = now_ms + SCRUB_INTERVAL_MS;
+        let is_member = |group| groups.group_after(Bound::Included(group)) == Some(group);
+        let next = match self.cursor.take() {
+            Some((group, Some(after))) if is_member(group) => Some((group, Some(after))),
             last => {
                 let last = last.map_or(Bound::Unbounded, |(group, _)| Bound::Excluded(group));
-                let group = self.group_after(last);
-                let group = group.or_else(|| self.group_after(Bound::Unbounded));
+                let group = groups.group_after(last);
+                let group = group.or_else(|| groups.group_after(Bound::Unbounded));
                 group.map(|group| (group, None))
             }
         };
         if let Some((group, after)) = next {
-            self.scrub.cursor = Some((group, None));
+            self.cursor = Some((group, None));
             let request = StrictStoreRequest::FindCorruptRows { group, after };
-            self.ctx.submit_to_store(request, Job::Scrub(group));
+            ctx.submit_to_store(request, Job::Scrub(group));
         }
     }
 
-    /// Returns this node's first group after the bound, or `None` if there is none.
-    fn group_after(&self, last: Bound<Partition>) -> Option<Partition> {
-        let range = (last, Bound::Unbounded);
-        let running = self.groups.range(range).map(|(group, _)| *group).next();
-        let dormant = self.dormant_groups.range(range).map(|(group, _)| *group).next();
-        running.into_iter().chain(dormant).min()
-    }
-
-    /// Starts repairs for the corrupt rows in a scrub batch. If the read failed, the scrub moves to
+    /// Returns the keys of the corrupt rows in a scrub batch. If the read failed, the scrub moves to
     /// the next group.
-    pub(crate) fn on_scrubbed(&mut self, group: Partition, reply: StorageResult) {
+    pub(crate) fn on_scrubbed(&mut self, group: Partition, reply: StorageResult) -> Vec<ItemKey> {
         let Ok(StrictStoreReply::CorruptRows { keys, resume_after }) = reply else {
-            return;
+            return Vec::new();
         };
-        self.scrub.cursor = Some((group, resume_after));
-        for key in &keys {
-            self.on_corruption(group, Some(key));
-        }
+        self.cursor = Some((group, resume_after));
+        keys
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crate::entry::{Change, Command, DedupRecord, Index, Write};
 use crate::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
 use crate::groups::context::{GroupContext, Job, PendingRequest};
-use crate::groups::group::{RaftGroup, send_responses};
+use crate::groups::group::RaftGroup;
 use crate::groups::requests::reject;
 use crate::groups::requests::response_queue::PendingResponse;
 use crate::request::{
@@ -76,14 +76,15 @@ impl RaftGroup {
         let mut read_jobs = Vec::with_capacity(items.len());
         for (position, (key, request_id)) in items.into_iter().enumerate() {
             let read =
-                StrictStoreRequest::Read { group: self.id, key, request_id: Some(request_id) };
-            let job = Job::ReadTransactionPart { group: self.id, transaction: first_job, position };
+                StrictStoreRequest::Read { group: self.core.id, key, request_id: Some(request_id) };
+            let job =
+                Job::ReadTransactionPart { group: self.core.id, transaction: first_job, position };
             let job = ctx.submit_to_store(read, job);
-            self.overlay.begin_read(job);
+            self.core.overlay.begin_read(job);
             read_jobs.push(job);
         }
         let state = TransactionReads {
-            epoch: self.epoch,
+            epoch: self.core.epoch,
             pending,
             stored: vec![(None, None); read_jobs.len()],
             outstanding_reads: read_jobs.len(),
@@ -116,7 +117,7 @@ impl RaftGroup {
         };
         let read_jobs = state.read_jobs.clone();
         self.finish_single_group_transaction(ctx, state);
-        read_jobs.into_iter().for_each(|read| self.overlay.end_read(read));
+        read_jobs.into_iter().for_each(|read| self.core.overlay.end_read(read));
         self.execute_actions(ctx);
     }
 
@@ -125,10 +126,10 @@ impl RaftGroup {
         if pending.deadline_ms <= ctx.now_ms() {
             return;
         }
-        if state.epoch != self.epoch || !self.raft.can_serve() {
+        if state.epoch != self.core.epoch || !self.core.raft.can_serve() {
             return self.dispatch_request(ctx, pending);
         }
-        if let Some(error) = state.error.or_else(|| self.blocking_store_error()) {
+        if let Some(error) = state.error.or_else(|| self.commits.blocking_error(&self.core)) {
             return reject(ctx, &pending, error.into());
         }
         let Some(transaction) = transaction_of(&pending) else {
@@ -136,8 +137,10 @@ impl RaftGroup {
         };
         let is_read_only = transaction.is_read_only();
         let mut tables = transaction.parts.iter().map(|part| part.key.table());
-        if !is_read_only && !tables.all(|table| self.sync_derivation(ctx, table)) {
-            return self.park(ctx, pending);
+        if !is_read_only
+            && !tables.all(|table| self.derivations.sync(&mut self.core, &self.purge, ctx, table))
+        {
+            return self.core.park(ctx, pending);
         }
         let evaluated = if is_read_only {
             self.evaluate_transaction_reads(ctx, transaction, &state.stored)
@@ -151,16 +154,14 @@ impl RaftGroup {
             };
         let response = Response::Transaction { is_committed: !is_rejected, responses };
         if is_rejected || is_read_only {
-            return self.respond_when_confirmed(ctx, pending.sender, observed_index, response);
+            return self.core.respond_when_confirmed(ctx, pending.sender, observed_index, response);
         }
         let command = Command::WriteBatch(writes.clone());
         let Some(index) = self.propose_command(ctx, command, &writes) else {
-            return self.park(ctx, pending);
+            return self.core.park(ctx, pending);
         };
         let ready = PendingResponse { sender: pending.sender, response, is_logged: true };
-        let mut released = Vec::new();
-        self.responses.add(index, 0, ready, &mut released);
-        send_responses(ctx, released);
+        self.core.respond_after(ctx, index, 0, ready);
         self.expire_old_dedup_records(ctx);
     }
 
@@ -174,7 +175,7 @@ impl RaftGroup {
     ) -> Result<EvaluatedTransaction, Rejection> {
         let items = transaction.parts.iter().zip(stored);
         let items = items.map(|(part, (stored, _))| {
-            let newer = self.overlay.item(&part.key, self.commit_index);
+            let newer = self.core.overlay.item(&part.key, self.core.commit_index);
             let item = newer.map_or_else(|| stored.clone(), |(_, item)| item);
             if item.as_ref().is_some_and(is_intent) || self.is_expired(ctx, item.as_ref()) {
                 return Err(Rejection::TransactionConflict);
@@ -200,35 +201,28 @@ impl RaftGroup {
         stored: &[(Option<Item>, Option<DedupRecord>)],
     ) -> Result<EvaluatedTransaction, Rejection> {
         let txn = TransactionAttempt::from_request(request);
-        let newest = self.overlay.item(&txn.record_key(), Index::MAX);
+        let newest = self.core.overlay.item(&txn.record_key(), Index::MAX);
         let txn_record = stored.get(transaction.parts.len());
         if newest.is_some() || txn_record.is_some_and(|(txn_record, _)| txn_record.is_some()) {
             return Err(Rejection::TransactionConflict);
         }
-        let mut next_version = self.next_version();
+        let mut next_version = self.core.next_version();
         let mut evaluated = EvaluatedTransaction::default();
         let mut previous_items = Vec::new();
         for (position, (part, (stored, dedup_record))) in
             transaction.parts.iter().zip(stored).enumerate()
         {
-            let newest = self.overlay.item(&part.key, Index::MAX);
+            let newest = self.core.overlay.item(&part.key, Index::MAX);
             let (index, item) = newest.unwrap_or_else(|| (0, stored.clone()));
             evaluated.observed_index = evaluated.observed_index.max(index);
             let request_id = txn.intent_request_id(position);
-            if dedup_record.is_some() || self.overlay.dedup_record(&part.key, request_id).is_some()
+            if dedup_record.is_some()
+                || self.core.overlay.dedup_record(&part.key, request_id).is_some()
             {
                 return Err(Rejection::TransactionConflict);
             }
-            let current = EvaluationContext {
-                item: item.as_ref(),
-                is_expired: self.is_expired(ctx, item.as_ref()),
-                dedup_record: None,
-                dedup_horizon_us: self.proposed_dedup_horizon_us,
-                now_us: ctx.time_us,
-                next_version,
-                module_run: None,
-                coordinator_timed_out: false,
-            };
+            let current =
+                EvaluationContext { next_version, ..self.evaluation_context(ctx, item.as_ref()) };
             let single_request = request_for_part(request, part, request_id);
             if deduplicate(&single_request.attempt, &current).is_some() {
                 return Err(Rejection::DedupRecordExpired);
@@ -255,8 +249,13 @@ impl RaftGroup {
         if evaluated.is_rejected {
             return Ok(evaluated.keep_only_rejections());
         }
-        let rows =
-            self.transaction_derived_rows(ctx, txn.request_id, &evaluated.writes, &previous_items);
+        let rows = self.derivations.transaction_rows(
+            &self.core,
+            ctx,
+            txn.request_id,
+            &evaluated.writes,
+            &previous_items,
+        );
         evaluated.writes.extend(rows.ok_or(Rejection::TransactionConflict)?);
         let bytes = evaluated.writes.iter().map(|write| write.change.value_bytes());
         match bytes.sum() {

@@ -188,7 +188,7 @@ impl RaftGroups {
 
     /// Activates the latest bootstrap decision, and processes the messages and requests that were
     /// waiting for it.
-    pub(crate) fn start_groups(&mut self) {
+    pub(super) fn start_groups(&mut self) {
         self.ctx.set_bootstrap(self.bootstrap.decision());
         for (received_ms, from, mut message) in std::mem::take(&mut self.early_messages) {
             message.reduce_timeouts(self.ctx.now_ms() - received_ms);

@@ -56,7 +56,7 @@ pub(crate) struct PlacementState {
     /// When memberships are compared with the layout again, or `None` if everything matches.
     next_check_ms: Option<u64>,
     /// When each unreachable node went down. `up_since` records when nodes recovered.
-    pub down_since: BTreeMap<NodeId, u64>,
+    pub(super) down_since: BTreeMap<NodeId, u64>,
     up_since: BTreeMap<NodeId, u64>,
     /// The target and time of the last leadership transfer to each group's preferred leader.
     last_transfers: BTreeMap<Partition, (NodeId, u64)>,
@@ -118,6 +118,13 @@ impl PlacementState {
             self.up_since.insert(node, now_ms);
         }
     }
+
+    /// Returns false if the member's node has reported a different store id, meaning that it lost
+    /// its disk.
+    pub(super) fn has_current_store_id(&self, member: &Member) -> bool {
+        let reported = self.store_ids.get(&member.node);
+        reported.is_none_or(|store_id| *store_id == member.store_id)
+    }
 }
 
 impl RaftGroups {
@@ -145,22 +152,15 @@ impl RaftGroups {
         if self.ctx.down_nodes.contains(&node) {
             return;
         }
-        let is_quiescent = |group: &&mut RaftGroup| group.raft.is_quiescent();
+        let is_quiescent = |group: &&mut RaftGroup| group.core.raft.is_quiescent();
         for group in self.groups.values_mut().filter(is_quiescent) {
-            let is_follower = group.is_leader && group.nodes().any(|member| member == node);
+            let is_follower = group.core.is_leader && group.nodes().any(|member| member == node);
             group.with_raft(&mut self.ctx, |raft, now_ms, actions| match raft.leader() {
                 Some(leader) if leader.node == node => raft.wake(now_ms, actions),
                 _ if is_follower => raft.on_node_up(now_ms, node, actions),
                 _ => {}
             });
         }
-    }
-
-    /// Returns false if the member's node has reported a different store id, meaning that it lost
-    /// its disk.
-    pub(crate) fn has_current_store_id(&self, member: &Member) -> bool {
-        let reported = self.layout.store_ids.get(&member.node);
-        reported.is_none_or(|store_id| *store_id == member.store_id)
     }
 
     /// Returns the nodes to which the layout assigns a partition.
@@ -195,7 +195,7 @@ impl RaftGroups {
         let primaries = self.primaries(partition).iter();
         let target = primaries.map(|node| layout.resolve_member(*node, me, members));
         let target: Vec<Member> = target.collect::<Option<_>>()?;
-        let target = self.substitute_witnesses(partition, target, (members, hosts));
+        let target = layout.substitute_witnesses(&self.ctx, partition, target, (members, hosts));
         let is_member = target.all().any(|member| member == me);
         let is_reconciled =
             members.outgoing_voters.is_empty() && members.has_same_roles(&target) && is_member;
@@ -214,7 +214,7 @@ impl RaftGroups {
         let knows_all_store_ids = self.send_hellos();
         let hosts = self.hosts();
         let running = self.groups.iter();
-        let running = running.map(|(partition, group)| (*partition, group.raft.members()));
+        let running = running.map(|(partition, group)| (*partition, group.core.raft.members()));
         let dormant = self.dormant_groups.iter();
         let memberships =
             running.chain(dormant.map(|(partition, stored)| (*partition, &stored.members)));
@@ -234,11 +234,11 @@ impl RaftGroups {
         let is_done = knows_all_store_ids
             && leaders_balanced
             && pending_changes.is_empty()
-            && !self.is_witness_delay_running();
+            && !self.layout.is_witness_delay_running(&self.ctx);
         self.layout.next_check_ms = (!is_done).then_some(now_ms + LAYOUT_RETRY_MS);
         let (mut changes, mut witness_changes) = (0, 0);
         for (partition, target) in pending_changes {
-            let has_witnesses = |group: &RaftGroup| !group.raft.members().witnesses.is_empty();
+            let has_witnesses = |group: &RaftGroup| !group.core.raft.members().witnesses.is_empty();
             let is_witness_change = !target.witnesses.is_empty()
                 || self.groups.get(&partition).is_some_and(has_witnesses);
             let (count, limit) = if is_witness_change {
@@ -277,7 +277,7 @@ impl RaftGroups {
         let now_ms = self.ctx.now_ms();
         let (mut transfer_count, mut is_done) = (0, true);
         let is_due = now_ms >= self.layout.next_transfer_ms;
-        let led_groups = self.groups.iter().filter(|(_, group)| group.is_leader);
+        let led_groups = self.groups.iter().filter(|(_, group)| group.core.is_leader);
         for partition in led_groups.map(|(other, _)| *other).collect::<Vec<_>>() {
             let Some(target_member) = self.preferred_transfer_target(partition) else {
                 continue;
@@ -286,7 +286,7 @@ impl RaftGroups {
             let up_since_ms = self.layout.up_since.get(&target_member.node);
             let is_stable = up_since_ms
                 .is_none_or(|up_since_ms| now_ms >= up_since_ms + MIN_UPTIME_FOR_TRANSFER_MS);
-            let can_transfer = self.groups[&partition].raft.can_transfer_to(target_member);
+            let can_transfer = self.groups[&partition].core.raft.can_transfer_to(target_member);
             let has_budget = is_due && transfer_count < MAX_LEADER_TRANSFERS_PER_PASS;
             if differs || !has_budget || !is_stable || !can_transfer {
                 is_done = false;
@@ -310,7 +310,7 @@ impl RaftGroups {
         let preferred = *self.primaries(partition).first()?;
         let is_available =
             preferred != self.ctx.me.node && !self.ctx.down_nodes.contains(&preferred);
-        let voters = &self.groups.get(&partition)?.raft.members().voters;
+        let voters = &self.groups.get(&partition)?.core.raft.members().voters;
         let target_member = *voters.iter().find(|voter| voter.node == preferred)?;
         let up_since_ms = self.layout.up_since.get(&preferred).copied();
         let is_cooling_down =
@@ -320,7 +320,7 @@ impl RaftGroups {
                     && !has_restarted
                     && self.ctx.now_ms() < at_ms + TRANSFER_COOLDOWN_MS
             });
-        (is_available && !is_cooling_down && self.has_current_store_id(&target_member))
+        (is_available && !is_cooling_down && self.layout.has_current_store_id(&target_member))
             .then_some(target_member)
     }
 
@@ -331,8 +331,8 @@ impl RaftGroups {
         let Some(group) = self.group(partition) else {
             return false;
         };
-        let (leader, voters) = (group.raft.leader(), group.raft.members().voters.clone());
-        let is_removed = group.raft.is_removed() && group.snapshot.is_some();
+        let (leader, voters) = (group.core.raft.leader(), group.core.raft.members().voters.clone());
+        let is_removed = group.core.raft.is_removed() && group.snapshot.is_some();
         let is_silent =
             self.ctx.now_ms() > self.groups[&partition].last_used_ms + CAMPAIGN_FALLBACK_MS;
         let (down, store_ids) = (&self.ctx.down_nodes, &self.layout.store_ids);
@@ -431,7 +431,7 @@ impl RaftGroups {
     /// Removes the groups that this node has left, once their store commits have completed.
     pub(crate) fn remove_left_groups(&mut self) {
         for partition in std::mem::take(&mut self.ctx.left_groups) {
-            let is_idle = |group: &RaftGroup| group.is_idle();
+            let is_idle = |group: &RaftGroup| group.commits.is_idle();
             if !self.groups.get(&partition).is_some_and(is_idle) {
                 self.ctx.left_groups.push(partition);
                 continue;
@@ -441,9 +441,9 @@ impl RaftGroups {
             };
             redirect_parked_requests(&mut self.ctx, &group);
             let stored = StoredGroup {
-                hard_state: group.raft.hard_state(),
-                applied: group.store_applied,
-                first_index: group.store_applied.0 + 1,
+                hard_state: group.core.raft.hard_state(),
+                applied: group.core.store_applied,
+                first_index: group.core.store_applied.0 + 1,
                 ..RaftGroup::initial_state(partition, Membership::default(), 0)
             };
             self.layout.inactive_groups.insert(partition, stored);
@@ -457,11 +457,19 @@ impl RaftGroups {
         let awaits_recovery = !self.cloned_groups.is_empty() || self.is_resetting();
         !has_groups && !awaits_recovery && self.layout.joining.is_empty()
     }
+
+    /// Returns the nodes to which the layout assigns at least one partition.
+    fn hosts(&self) -> Vec<NodeId> {
+        let primaries = self.bootstrap.target_layout().primaries.iter();
+        let nodes: BTreeSet<NodeId> =
+            primaries.flat_map(|(_, primaries)| primaries).copied().collect();
+        nodes.into_iter().collect()
+    }
 }
 
 /// Redirects the requests that are parked in a group that this node has left.
 fn redirect_parked_requests(ctx: &mut GroupContext, group: &RaftGroup) {
-    for pending in &group.parked_requests {
+    for pending in &group.core.parked_requests {
         let reply = MemberReply::NotLeader { leader: None, may_have_applied: false };
         ctx.reply(pending.sender, reply);
     }

@@ -103,7 +103,7 @@ impl GroupReset {
 impl BootstrapDecision {
     /// Returns the next bootstrap decision for the surviving members, or `None` if no group needs a
     /// reset.
-    pub(crate) fn plan_recovery(
+    pub(super) fn plan_recovery(
         &self,
         env: &BootstrapEnv,
         promises: &BTreeMap<Member, Vec<ReplicaReport>>,
@@ -284,7 +284,7 @@ impl RaftGroups {
 
     /// Stops the groups if this node's disk was cloned from another cluster. The first seed then
     /// starts a forced reconfiguration, and repeats it whenever nodes join.
-    pub(crate) fn recover_if_cloned(&mut self, is_first_seed: bool) {
+    pub(super) fn recover_if_cloned(&mut self, is_first_seed: bool) {
         if self.bootstrap.fork_if_cloned() {
             // Cloned groups must send no messages until they are reset.
             self.groups.clear();
@@ -317,7 +317,7 @@ impl RaftGroups {
     }
 
     /// Stops all groups and reloads them from the store, after a new bootstrap decision.
-    pub(crate) fn reload_groups(&mut self) {
+    pub(super) fn reload_groups(&mut self) {
         self.groups.clear();
         self.dormant_groups.clear();
         self.ctx.reset();

@@ -224,14 +224,14 @@ impl RaftGroup {
             // Transfer leadership to a replica that can read the row. The corrupt file is replaced
             // when this node restarts.
             self.last_corruption_transfer_ms = Some(now_ms);
-            self.raft.transfer_leadership(now_ms, None, &mut self.actions);
+            self.core.raft.transfer_leadership(now_ms, None, &mut self.core.actions);
         }
     }
 
     /// Runs the next step of the row repair if it is due.
     pub fn advance_row_repair(&mut self, ctx: &mut GroupContext) {
         let now_ms = ctx.now_ms();
-        let is_store_failing = self.is_store_failing();
+        let is_store_failing = self.commits.is_store_failing();
         let fetch_attempts = self.row_repair.as_ref().map_or(0, |repair| repair.fetch_attempts);
         let source = self.choose_source_replica(ctx, fetch_attempts);
         let Some(repair) = &mut self.row_repair else {
@@ -249,14 +249,14 @@ impl RaftGroup {
             }
         }
         let rpc_id = (ctx.rng)();
-        let group = self.id;
+        let group = self.core.id;
         match (repair.corrupt_keys.first().cloned(), repair.scan_cursor.clone(), source) {
             _ if is_store_failing => repair.pause(ctx, FETCH_TIMEOUT_MS),
             (Some(key), _, Some(source)) => {
                 repair.fetch_attempts += 1;
                 repair.step = RepairStep::Fetching(rpc_id, key.clone());
                 repair.due_ms = now_ms + FETCH_TIMEOUT_MS;
-                let applied = self.commit_index;
+                let applied = self.core.commit_index;
                 let request = SnapshotMessage::RowRequest { rpc_id, key, applied };
                 ctx.message(source, group, request);
             }
@@ -317,12 +317,12 @@ impl RaftGroup {
         let step = (ctx.rng)();
         repair.step = RepairStep::Writing(step, key);
         self.flush_commit(ctx);
-        let mut batch = PendingCommit::new(self.id);
+        let mut batch = PendingCommit::new(self.core.id);
         batch.commit.snapshot_update = Some(Box::new(update));
         batch.commit.can_defer_sync = false;
         ctx.submit_to_store(
             StrictStoreRequest::Commit(batch.commit),
-            Job::WriteRepairedRow(self.id, step),
+            Job::WriteRepairedRow(self.core.id, step),
         );
     }
 
@@ -358,12 +358,12 @@ impl RaftGroup {
         applied: Index,
     ) {
         let is_recent_enough =
-            self.store_applied.0 >= applied || is_planted(PlantedBug::RepairedWithStaleRow);
+            self.core.store_applied.0 >= applied || is_planted(PlantedBug::RepairedWithStaleRow);
         if self.snapshot.is_some() || !is_recent_enough {
             let row = FetchedRow::Unavailable;
-            return ctx.message(from, self.id, SnapshotMessage::RowResponse { rpc_id, row });
+            return ctx.message(from, self.core.id, SnapshotMessage::RowResponse { rpc_id, row });
         }
-        let group = self.id;
+        let group = self.core.id;
         let read = StrictStoreRequest::Read { group, key: key.clone(), request_id: None };
         let to = RequestSender { node: from, rpc_id };
         ctx.submit_to_store(read, Job::ReadRowForPeer { group, key, to });

@@ -23,6 +23,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{Entry, Index};
 use crate::groups::context::{GroupContext, Job, PendingCommit};
+use crate::groups::features::audit;
 use crate::groups::features::derived::PendingDerivations;
 use crate::groups::features::drop_table::GroupPurge;
 use crate::groups::group::RaftGroup;
@@ -209,10 +210,10 @@ impl RaftGroup {
 
     /// Returns whether this member is a witness, or `None` if that is not known yet.
     pub fn is_witness(&self) -> Option<bool> {
-        let from_log = self.raft.is_witness();
+        let from_log = self.core.raft.is_witness();
         match self.snapshot.as_ref().and_then(|transfer| transfer.announced_witness_role) {
             // A log that lags behind the leader's announcement may describe an earlier membership.
-            Some((index, from_leader)) if from_log.is_none() || self.commit_index < index => {
+            Some((index, from_leader)) if from_log.is_none() || self.core.commit_index < index => {
                 Some(from_leader)
             }
             _ => from_log,
@@ -229,7 +230,7 @@ impl RaftGroup {
         self.last_used_ms = ctx.now_ms();
         match message {
             SnapshotMessage::NeedsSnapshot { applied, is_witness } => {
-                if !self.raft.has_entry(applied) {
+                if !self.core.raft.has_entry(applied) {
                     self.discard_replica(ctx);
                     if let Some(transfer) = &mut self.snapshot {
                         transfer.announced_witness_role = Some((applied.0, is_witness));
@@ -242,21 +243,23 @@ impl RaftGroup {
             }
             SnapshotMessage::PageRequest { rpc_id, from: cursor, applied } => {
                 let is_member = self.nodes().any(|node| node == from);
-                let is_recent_enough = self.store_applied.0 >= applied
+                let is_recent_enough = self.core.store_applied.0 >= applied
                     || is_planted(PlantedBug::StaleSnapshotPageApplied);
                 if self.snapshot.is_none() && is_member && is_recent_enough {
                     let page = StrictStoreRequest::ReadSnapshotPage {
-                        group: self.id,
+                        group: self.core.id,
                         from: cursor,
                         max_bytes: SNAPSHOT_PAGE_BYTES,
                     };
-                    let group = self.id;
+                    let group = self.core.id;
                     let to = from;
                     ctx.submit_to_store(page, Job::ReadSnapshotPage { group, to, rpc_id });
                 }
             }
             SnapshotMessage::PageResponse { rpc_id, page } => {
-                if let Some(page) = self.accept_audit_page(from, rpc_id, *page) {
+                let comparison = self.audit_comparison.as_deref_mut();
+                if let Some(page) = audit::accept_page(comparison, &self.core, from, rpc_id, *page)
+                {
                     self.on_snapshot_page(ctx, rpc_id, page);
                 }
             }
@@ -279,7 +282,7 @@ impl RaftGroup {
             return;
         }
         self.cancel_row_repair(ctx);
-        let mut transfer = SnapshotTransfer::new(MissingState::Everything, self.commit_index);
+        let mut transfer = SnapshotTransfer::new(MissingState::Everything, self.core.commit_index);
         if let Some(previous) = self.snapshot.take() {
             transfer.submitted_index = previous.submitted_index;
             transfer.buffered = previous.buffered;
@@ -287,7 +290,7 @@ impl RaftGroup {
         }
         self.snapshot = Some(transfer);
         let now_ms = ctx.now_ms();
-        self.raft.set_has_full_state(now_ms, false, &mut self.actions);
+        self.core.raft.set_has_full_state(now_ms, false, &mut self.core.actions);
         // Persist that the replica is incomplete before deleting any row.
         self.commit_snapshot_update(
             ctx,
@@ -298,7 +301,7 @@ impl RaftGroup {
 
     /// Advances the snapshot transfer, if there is one and its next step is due.
     pub fn advance_snapshot(&mut self, ctx: &mut GroupContext) {
-        if self.raft.is_removed() {
+        if self.core.raft.is_removed() {
             self.discard_replica(ctx);
         }
         let is_removed = self.is_removed_or_orphaned(ctx);
@@ -317,7 +320,7 @@ impl RaftGroup {
             && !is_removed;
         if is_witness_ready && transfer.step == SnapshotStep::Idle {
             transfer.is_idle_witness = true;
-            ctx.active_snapshots.remove(&self.id);
+            ctx.active_snapshots.remove(&self.core.id);
             return;
         }
         if std::mem::take(&mut transfer.is_idle_witness) {
@@ -330,12 +333,12 @@ impl RaftGroup {
             // The source timed out, so release the transfer slot to a waiting group.
             transfer.failed_attempts += 1;
             transfer.source = None;
-            ctx.active_snapshots.remove(&self.id);
+            ctx.active_snapshots.remove(&self.core.id);
             return transfer.pause(ctx, 2 * RETRY_DELAY_MS);
         }
         if !transfer.needs_transfer_slot(is_witness.filter(|_| !is_removed)) {
-            ctx.active_snapshots.remove(&self.id);
-        } else if !ctx.try_acquire_snapshot_slot(self.id) {
+            ctx.active_snapshots.remove(&self.core.id);
+        } else if !ctx.try_acquire_snapshot_slot(self.core.id) {
             return transfer.pause(ctx, RETRY_DELAY_MS);
         }
         self.run_snapshot_step(ctx, is_witness, is_removed);
@@ -357,8 +360,9 @@ impl RaftGroup {
             Some(MissingState::Everything) if !transfer.is_cleared => {
                 let rpc_id = (ctx.rng)();
                 transfer.step = SnapshotStep::AwaitingStore(rpc_id);
-                transfer.was_store_caught_up = self.store_applied.0 >= transfer.submitted_index;
-                let group = self.id;
+                transfer.was_store_caught_up =
+                    self.core.store_applied.0 >= transfer.submitted_index;
+                let group = self.core.id;
                 let limit = if is_planted(PlantedBug::SnapshotKeepsOldItems) {
                     0
                 } else {
@@ -374,14 +378,14 @@ impl RaftGroup {
             // has discarded that entry. In that case, request the group state after a timeout.
             Some(MissingState::Everything) if is_witness.is_none() => {
                 transfer.role_wait_ms = (transfer.role_wait_ms + RETRY_DELAY_MS) % PAGE_TIMEOUT_MS;
-                if transfer.role_wait_ms == 0 && self.raft.leader().is_some() {
+                if transfer.role_wait_ms == 0 && self.core.raft.leader().is_some() {
                     self.request_snapshot_page(ctx)
                 } else {
                     transfer.pause(ctx, RETRY_DELAY_MS)
                 }
             }
             Some(MissingState::Entries { catch_up_index }) => {
-                if self.store_applied.0 >= catch_up_index {
+                if self.core.store_applied.0 >= catch_up_index {
                     transfer.missing = None;
                     self.commit_snapshot_update(ctx, SnapshotUpdate::default(), None);
                 } else {
@@ -395,9 +399,10 @@ impl RaftGroup {
     /// Returns true if this member was removed, or never learned the membership and has lost
     /// contact with the group.
     fn is_removed_or_orphaned(&self, ctx: &GroupContext) -> bool {
-        let has_no_peers = self.raft.members().voters.is_empty() && self.raft.leader().is_none();
+        let has_no_peers =
+            self.core.raft.members().voters.is_empty() && self.core.raft.leader().is_none();
         let is_orphaned = has_no_peers && ctx.now_ms() > self.last_used_ms + ORPHAN_TIMEOUT_MS;
-        self.raft.is_removed() || is_orphaned
+        self.core.raft.is_removed() || is_orphaned
     }
 
     /// Leaves the group, keeping only the state needed to vote safely if this node rejoins.
@@ -405,9 +410,9 @@ impl RaftGroup {
         let forgets_commit = is_planted(PlantedBug::RemovedMemberLosesLogPosition);
         let state = GroupState {
             applied: if forgets_commit {
-                self.store_applied
+                self.core.store_applied
             } else {
-                self.raft.last_known_committed().max(self.store_applied)
+                self.core.raft.last_known_committed().max(self.core.store_applied)
             },
             dedup_horizon_us: u64::MAX,
             ..GroupState::default()
@@ -426,13 +431,13 @@ impl RaftGroup {
 
     /// Picks the live replica to fetch from: first the leader, then each other member in turn.
     /// Returns `None` if all are down.
-    pub(crate) fn choose_source_replica(
+    pub(super) fn choose_source_replica(
         &self,
         ctx: &GroupContext,
         failed_attempts: usize,
     ) -> Option<NodeId> {
         let is_eligible = |node: &NodeId| *node != ctx.me.node && !ctx.down_nodes.contains(node);
-        let leader = self.raft.leader().map(|leader| leader.node);
+        let leader = self.core.raft.leader().map(|leader| leader.node);
         let mut candidates: Vec<NodeId> = leader.into_iter().chain(self.nodes()).collect();
         candidates.retain(is_eligible);
         let count = candidates.len().max(1);
@@ -451,7 +456,7 @@ impl RaftGroup {
             (transfer.source, transfer.dedup_cursor) = (source, 0);
         }
         let Some(source) = transfer.source else {
-            ctx.active_snapshots.remove(&self.id);
+            ctx.active_snapshots.remove(&self.core.id);
             return transfer.pause(ctx, PAGE_TIMEOUT_MS);
         };
         let from = match &transfer.missing {
@@ -469,7 +474,7 @@ impl RaftGroup {
         transfer.due_ms = ctx.now_ms() + PAGE_TIMEOUT_MS;
         let request =
             SnapshotMessage::PageRequest { rpc_id, from, applied: transfer.submitted_index };
-        ctx.message(source, self.id, request);
+        ctx.message(source, self.core.id, request);
     }
 
     /// Deletes the next batch of old items that the store has listed, or continues the transfer if
@@ -522,7 +527,8 @@ impl RaftGroup {
         let mut state = None;
         let mut raft_write_id = None;
         if is_first {
-            let installed = self.raft.install_snapshot(page.state.applied, &page.state.members);
+            let installed =
+                self.core.raft.install_snapshot(page.state.applied, &page.state.members);
             let Some((rpc_id, keeps_log_tail)) = installed.filter(|_| transfer.is_cleared) else {
                 return;
             };
@@ -530,13 +536,13 @@ impl RaftGroup {
             transfer.buffered_bytes =
                 transfer.buffered.iter().map(|entry| raft::size_bytes(entry)).sum();
             transfer.submitted_index = applied;
-            self.commit_index = self.commit_index.max(applied);
-            self.state = page.state.clone();
-            self.proposed_dedup_horizon_us = page.state.dedup_horizon_us;
+            self.core.commit_index = self.core.commit_index.max(applied);
+            self.core.state = page.state.clone();
+            self.core.proposed_dedup_horizon_us = page.state.dedup_horizon_us;
             self.purge = GroupPurge::default();
-            self.pending_derivations = PendingDerivations::default();
-            ctx.purges.add(self.id);
-            self.overlay = WriteOverlay::new(page.state.version_offset);
+            self.derivations = PendingDerivations::default();
+            ctx.purges.add(self.core.id);
+            self.core.overlay = WriteOverlay::new(page.state.version_offset);
             raft_write_id = Some(rpc_id);
             state = Some((page.state, keeps_log_tail));
         }
@@ -591,7 +597,7 @@ impl RaftGroup {
         if let Some(transfer) = &mut self.snapshot {
             transfer.step = SnapshotStep::AwaitingStore(step);
         }
-        let mut batch = PendingCommit::new(self.id);
+        let mut batch = PendingCommit::new(self.core.id);
         batch.snapshot_step_id = step;
         batch.commit.snapshot_update = Some(Box::new(update));
         batch.commit.can_defer_sync = false;
@@ -609,16 +615,16 @@ impl RaftGroup {
         };
         transfer.pause(ctx, 0);
         if self.is_leaving {
-            ctx.active_snapshots.remove(&self.id);
-            ctx.left_groups.push(self.id);
+            ctx.active_snapshots.remove(&self.core.id);
+            ctx.left_groups.push(self.core.id);
         } else if transfer.missing.is_none() {
-            ctx.active_snapshots.remove(&self.id);
+            ctx.active_snapshots.remove(&self.core.id);
             let buffered = transfer.release(Index::MAX);
             self.snapshot = None;
             self.queue_for_apply(buffered);
             let now_ms = ctx.now_ms();
-            self.raft.set_has_full_state(now_ms, true, &mut self.actions);
-            if self.raft.can_serve() {
+            self.core.raft.set_has_full_state(now_ms, true, &mut self.core.actions);
+            if self.core.raft.can_serve() {
                 self.on_became_leader(ctx);
             }
         } else {

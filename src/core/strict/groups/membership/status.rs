@@ -71,10 +71,10 @@ impl ReplicaReport {
     }
 
     fn from_group(group: &RaftGroup) -> Self {
-        let (index, term) = group.raft.last_log();
-        let members = group.raft.members();
+        let (index, term) = group.core.raft.last_log();
+        let members = group.core.raft.members();
         ReplicaReport {
-            group: group.id,
+            group: group.core.id,
             last_log: (term, index),
             voters: members.voters.clone(),
             outgoing_voters: members.outgoing_voters.clone(),
@@ -139,7 +139,7 @@ fn is_quorum(
 type ReportedReplica<'h> = (&'h Member, &'h ReplicaReport);
 
 /// Returns the members that reported a replica of the group, with their reports.
-pub(crate) fn replicas_of(
+pub(super) fn replicas_of(
     group: Partition,
     reports_by_member: &BTreeMap<Member, Vec<ReplicaReport>>,
 ) -> Vec<ReportedReplica<'_>> {
@@ -175,7 +175,7 @@ fn possible_memberships<'h>(replicas: &[ReportedReplica<'h>]) -> Vec<&'h Replica
 }
 
 /// Returns true if these replicas form a quorum and at least one has full state.
-pub(crate) fn is_group_available(replicas: &[ReportedReplica<'_>]) -> bool {
+pub(super) fn is_group_available(replicas: &[ReportedReplica<'_>]) -> bool {
     let is_present = |member: &Member| replicas.iter().any(|(other, _)| *other == member);
     let has_items = replicas.iter().any(|(_, report)| report.has_full_state);
     has_items && newest_report(replicas).is_some_and(|newest| newest.has_quorum(is_present))
@@ -226,9 +226,9 @@ fn assess_partition(
 
 impl RaftGroups {
     /// Returns a report for each local replica, sorted by partition.
-    pub(crate) fn replica_reports(&self) -> Vec<ReplicaReport> {
+    pub(super) fn replica_reports(&self) -> Vec<ReplicaReport> {
         let groups = self.groups.values();
-        let running = groups.filter(|group| !group.is_leaving && !group.raft.is_removed());
+        let running = groups.filter(|group| !group.is_leaving && !group.core.raft.is_removed());
         let dormant = self.dormant_groups.values().map(ReplicaReport::from_stored);
         // Cloned replicas report no voters, so that they never form a quorum.
         let cloned = self.cloned_groups.values().map(|stored| ReplicaReport {
@@ -263,7 +263,7 @@ impl RaftGroups {
     }
 
     /// Responds to a peer's status request with the local replica reports.
-    pub(crate) fn on_status_request(&mut self, from: NodeId, check_id: u64) {
+    pub(super) fn on_status_request(&mut self, from: NodeId, check_id: u64) {
         let response = BootstrapMessage::StatusResponse {
             check_id,
             bootstrap_id: self.ctx.bootstrap_id,
@@ -274,7 +274,7 @@ impl RaftGroups {
     }
 
     /// Records a peer's replica reports for the running status check.
-    pub(crate) fn on_status_response(
+    pub(super) fn on_status_response(
         &mut self,
         from: Member,
         check_id: u64,
@@ -334,21 +334,21 @@ impl RaftGroups {
             if member.node == me.node {
                 *member == me
             } else {
-                !down.contains(&member.node) && self.has_current_store_id(member)
+                !down.contains(&member.node) && self.layout.has_current_store_id(member)
             }
         };
         let is_stuck = |group: &RaftGroup| {
-            let members = group.raft.members();
+            let members = group.core.raft.members();
             let is_recent =
                 |timed_out_ms: u64| self.ctx.now_ms() < timed_out_ms + LEADERLESS_WINDOW_MS;
-            let had_request_timeout =
-                group.last_leaderless_ms.is_some_and(is_recent) && group.raft.leader().is_none();
+            let had_request_timeout = group.last_leaderless_ms.is_some_and(is_recent)
+                && group.core.raft.leader().is_none();
             had_request_timeout || !is_quorum(&members.voters, &members.outgoing_voters, is_up)
         };
         let running = self.groups.values();
         let running = running.filter(|group| {
-            let is_member = !group.is_leaving && !group.raft.is_removed();
-            is_member && !group.raft.members().voters.is_empty()
+            let is_member = !group.is_leaving && !group.core.raft.is_removed();
+            is_member && !group.core.raft.members().voters.is_empty()
         });
         let dormant = self.dormant_groups.values().map(newest_members);
         let dormant = dormant.filter(|members| !members.voters.is_empty());

@@ -8,42 +8,34 @@
 //! If the cluster has no more nodes than replicas, no node can be a witness and the membership
 //! stays unchanged.
 
-use std::collections::BTreeSet;
-
 use kinfold_causality::id::{NodeId, Partition};
 
 use crate::entry::{Member, Membership};
-use crate::groups::RaftGroups;
+use crate::groups::context::GroupContext;
+use crate::groups::membership::layout::PlacementState;
 
 /// How long a node must be down before witnesses replace it, in milliseconds. Longer than a restart
 /// takes.
-pub(crate) const WITNESS_DELAY_MS: u64 = 5_000;
+pub(super) const WITNESS_DELAY_MS: u64 = 5_000;
 
-impl RaftGroups {
+impl PlacementState {
     /// Returns true if the node has been down long enough to be replaced by witnesses.
-    fn needs_witness(&self, node: NodeId) -> bool {
-        let since_ms = self.layout.down_since.get(&node);
-        since_ms.is_some_and(|since_ms| self.ctx.now_ms() >= since_ms + WITNESS_DELAY_MS)
+    fn needs_witness(&self, ctx: &GroupContext, node: NodeId) -> bool {
+        let since_ms = self.down_since.get(&node);
+        since_ms.is_some_and(|since_ms| ctx.now_ms() >= since_ms + WITNESS_DELAY_MS)
     }
 
     /// Returns true if some node is down, but not yet long enough to be replaced by witnesses.
-    pub(crate) fn is_witness_delay_running(&self) -> bool {
-        let mut down_nodes = self.layout.down_since.keys();
-        down_nodes.any(|node| !self.needs_witness(*node))
-    }
-
-    /// Returns the nodes to which the layout assigns at least one partition.
-    pub(crate) fn hosts(&self) -> Vec<NodeId> {
-        let primaries = self.bootstrap.target_layout().primaries.iter();
-        let nodes: BTreeSet<NodeId> =
-            primaries.flat_map(|(_, primaries)| primaries).copied().collect();
-        nodes.into_iter().collect()
+    pub(super) fn is_witness_delay_running(&self, ctx: &GroupContext) -> bool {
+        let mut down_nodes = self.down_since.keys();
+        down_nodes.any(|node| !self.needs_witness(ctx, *node))
     }
 
     /// Returns the target membership for `replicas`, with witnesses voting in place of members that
     /// are down.
-    pub(crate) fn substitute_witnesses(
+    pub(super) fn substitute_witnesses(
         &self,
+        ctx: &GroupContext,
         group: Partition,
         replicas: Vec<Member>,
         (members, hosts): (&Membership, &[NodeId]),
@@ -51,7 +43,7 @@ impl RaftGroups {
         // A majority of the voters must be full replicas.
         let max_witnesses = replicas.len().saturating_sub(1) / 2;
         let needs_replacement = |member: &&Member| {
-            self.needs_witness(member.node) && members.all().any(|other| other == **member)
+            self.needs_witness(ctx, member.node) && members.all().any(|other| other == **member)
         };
         let mut down_members: Vec<Member> =
             replicas.iter().filter(needs_replacement).copied().collect();
@@ -59,7 +51,7 @@ impl RaftGroups {
         down_members.sort_by_key(|member| !members.learners.contains(member));
         let mut target = Membership::from_voters(replicas);
         for member in down_members.into_iter().take(max_witnesses) {
-            if let Some(witness) = self.choose_witness(group, &target, (members, hosts)) {
+            if let Some(witness) = self.choose_witness(ctx, group, &target, (members, hosts)) {
                 target.voters.retain(|voter| *voter != member);
                 target.voters.push(witness);
                 target.learners.push(member);
@@ -74,21 +66,21 @@ impl RaftGroups {
     /// node is eligible.
     fn choose_witness(
         &self,
+        ctx: &GroupContext,
         group: Partition,
         target: &Membership,
         (members, hosts): (&Membership, &[NodeId]),
     ) -> Option<Member> {
         let is_unused = |witness: &Member| target.all().all(|member| member.node != witness.node);
         let is_up = |witness: &Member| {
-            !self.ctx.down_nodes.contains(&witness.node) && self.has_current_store_id(witness)
+            !ctx.down_nodes.contains(&witness.node) && self.has_current_store_id(witness)
         };
         // A node that is being decommissioned cannot remain a witness.
         let is_eligible = |witness: &&Member| is_unused(witness) && hosts.contains(&witness.node);
         let current_witnesses = members.witnesses.iter().filter(is_eligible);
         let start = group.0 as usize % hosts.len().max(1);
         let candidates = hosts.iter().cycle().skip(start).take(hosts.len());
-        let candidates =
-            candidates.filter_map(|node| self.layout.current_member(*node, self.ctx.me));
+        let candidates = candidates.filter_map(|node| self.current_member(*node, ctx.me));
         // A full replica keeps its items until it leaves the group, so it cannot become a witness.
         let has_items = |witness: &Member| {
             members.voters.contains(witness) && !members.witnesses.contains(witness)

@@ -9,12 +9,14 @@
 
 use std::collections::BTreeMap;
 
+use kinfold_causality::id::Partition;
+
 use crate::entry::DedupRecord;
 use crate::evaluate::DEDUP_RETENTION_US;
+use crate::groups::ControlMessage;
 use crate::groups::context::GroupContext;
 use crate::groups::group::RaftGroup;
 use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
-use crate::groups::{ControlMessage, RaftGroups};
 use crate::request::WriteOutcome;
 
 /// The size limit of a node's deduplication records. The store deletes expired ones gradually and
@@ -84,66 +86,79 @@ impl DedupUsage {
     }
 }
 
-impl RaftGroups {
+/// Limits the age and total size of the deduplication records of a node's groups.
+#[derive(Debug)]
+pub(crate) struct DedupLimiter {
+    pub max_bytes: usize,
+    next_check_ms: u64,
+}
+
+impl DedupLimiter {
+    pub fn new(max_bytes: usize) -> Self {
+        DedupLimiter { max_bytes, next_check_ms: 0 }
+    }
+
     /// Expires the oldest deduplication records if they are overdue or exceed the node's size
     /// limit.
-    pub(crate) fn enforce_dedup_limits(&mut self) {
-        let now_ms = self.ctx.now_ms();
-        if now_ms < self.next_dedup_check_ms {
+    pub(crate) fn tick(
+        &mut self,
+        ctx: &mut GroupContext,
+        groups: &mut BTreeMap<Partition, RaftGroup>,
+    ) {
+        let now_ms = ctx.now_ms();
+        if now_ms < self.next_check_ms {
             return;
         }
-        self.next_dedup_check_ms = now_ms + CHECK_INTERVAL_MS;
-        for group in self.groups.values_mut().filter(|group| group.is_leader) {
-            if let Some(before_us) = group.dedup_usage.overdue_horizon(self.ctx.time_us) {
-                group.expire_dedup_before(&mut self.ctx, before_us);
+        self.next_check_ms = now_ms + CHECK_INTERVAL_MS;
+        for group in groups.values_mut().filter(|group| group.core.is_leader) {
+            if let Some(before_us) = group.dedup_usage.overdue_horizon(ctx.time_us) {
+                expire_before(group, ctx, before_us);
             }
         }
-        let group_sizes = self.groups.values().map(|group| group.dedup_usage.bytes);
+        let group_sizes = groups.values().map(|group| group.dedup_usage.bytes);
         let mut bytes: usize = group_sizes.sum();
-        if bytes <= self.max_dedup_bytes {
+        if bytes <= self.max_bytes {
             return;
         }
         let mut buckets: BTreeMap<u64, usize> = BTreeMap::new();
-        for (bucket, bytes) in (self.groups.values()).flat_map(|group| &group.dedup_usage.buckets) {
+        for (bucket, bytes) in (groups.values()).flat_map(|group| &group.dedup_usage.buckets) {
             *buckets.entry(*bucket).or_default() += bytes;
         }
         let mut before_us = 0;
         for (bucket, bucket_bytes) in buckets {
-            if bytes > self.max_dedup_bytes {
+            if bytes > self.max_bytes {
                 before_us = (bucket + 1).saturating_mul(BUCKET_WIDTH_US);
                 bytes -= bucket_bytes;
             }
         }
-        for group in self.groups.values_mut() {
+        for group in groups.values_mut() {
             let first = group.dedup_usage.buckets.first_key_value();
             if first.is_some_and(|(bucket, _)| bucket * BUCKET_WIDTH_US < before_us) {
-                group.request_dedup_expiry(&mut self.ctx, before_us);
+                request_dedup_expiry(group, ctx, before_us);
             }
         }
     }
 }
 
-impl RaftGroup {
-    /// Asks the group's leader to expire the records of requests first sent before this time.
-    fn request_dedup_expiry(&mut self, ctx: &mut GroupContext, before_us: u64) {
-        match self.raft.leader() {
-            _ if self.is_leader => self.expire_dedup_before(ctx, before_us),
-            Some(leader) => {
-                ctx.control(leader.node, self.id, ControlMessage::ExpireResponses { before_us })
-            }
-            // Without a leader, the expiry is left to a later check.
-            None => {}
+/// Asks the group's leader to expire the records of requests first sent before this time.
+fn request_dedup_expiry(group: &mut RaftGroup, ctx: &mut GroupContext, before_us: u64) {
+    match group.core.raft.leader() {
+        _ if group.core.is_leader => expire_before(group, ctx, before_us),
+        Some(leader) => {
+            ctx.control(leader.node, group.core.id, ControlMessage::ExpireResponses { before_us })
         }
+        // Without a leader, the expiry is left to a later check.
+        None => {}
     }
+}
 
-    /// Proposes to expire the records of requests first sent before this time, if this member is
-    /// the leader. Records younger than [`MIN_RETENTION_US`] are retained.
-    pub fn expire_dedup_before(&mut self, ctx: &mut GroupContext, before_us: u64) {
-        let before_us = before_us.min(ctx.time_us.saturating_sub(MIN_RETENTION_US));
-        if self.is_leader && before_us > self.proposed_dedup_horizon_us {
-            self.propose_dedup_expiry(ctx.now_ms(), before_us);
-            self.execute_actions(ctx);
-        }
+/// Proposes to expire the records of requests first sent before this time, if this member is
+/// the leader. Records younger than [`MIN_RETENTION_US`] are retained.
+pub(crate) fn expire_before(group: &mut RaftGroup, ctx: &mut GroupContext, before_us: u64) {
+    let before_us = before_us.min(ctx.time_us.saturating_sub(MIN_RETENTION_US));
+    if group.core.is_leader && before_us > group.core.proposed_dedup_horizon_us {
+        group.core.propose_dedup_expiry(ctx.now_ms(), before_us);
+        group.execute_actions(ctx);
     }
 }
 

@@ -4,6 +4,16 @@
 //! locking. It then merges in the in-flight writes, evaluates the request and proposes the result
 //! in a single step, so no other write can intervene. A read fetches the committed state
 //! concurrently with its ReadIndex round.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `router` | routing and retries of client requests |
+//! | `overlay` | writes that store reads may not reflect yet |
+//! | `response_queue` | responses that wait for a commit or a ReadIndex round |
+//! | `read_index` | ReadIndex batched across groups |
+//! | `dedup` | expiry and size limit of deduplication tables |
+//! | `operations` | operations that run in a data type module |
+//! | `scan`, `change_feed` | range scans and the change feed |
 
 pub(super) mod dedup;
 pub(super) mod operations;
@@ -16,14 +26,16 @@ pub(super) mod scan;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use kinfold_causality::id::NodeId;
+use kinfold_causality::id::ItemKey;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use crate::entry::{Command, DedupRecord, Index, Write};
+use crate::derived::rows::internal_write;
+use crate::entry::{Change, Command, DedupRecord, Index, Write};
 use crate::evaluate::{self, DEDUP_RETENTION_US, Evaluation, EvaluationContext, OperationRun};
+use crate::groups::MemberReply;
 use crate::groups::context::{GroupContext, Job, PendingRequest, RequestSender};
-use crate::groups::group::{RaftGroup, send_responses};
-use crate::groups::{ControlMessage, MemberReply};
+use crate::groups::features::{change_feed, drop_table};
+use crate::groups::group::RaftGroup;
 use crate::request::{Item, Rejection, RequestKind, Response, StrictRequestId, Version};
 use crate::storage::{StorageResult, StrictStoreRequest};
 use crate::transactions::TransactionStep;
@@ -34,7 +46,7 @@ use response_queue::{PendingResponse, ReadRound};
 
 /// How often a group with write traffic expires old deduplication records, in microseconds. Rare
 /// enough that the entries are negligible, and frequent enough that each removes few records.
-pub(crate) const DEDUP_EXPIRY_INTERVAL_US: u64 = 60 * 1_000_000;
+pub(super) const DEDUP_EXPIRY_INTERVAL_US: u64 = 60 * 1_000_000;
 
 /// How many parked requests a leader resumes at a time as backpressure eases.
 const RESUME_BATCH_SIZE: usize = 32;
@@ -48,23 +60,30 @@ impl RaftGroup {
     }
 
     /// Dispatches a request by its kind. The caller must execute the resulting Raft actions.
-    pub(crate) fn dispatch_request(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
-        if !self.is_leader || !self.raft.can_serve() {
+    pub(super) fn dispatch_request(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        if !self.core.is_leader || !self.core.raft.can_serve() {
             return self.redirect_or_park(ctx, pending);
         }
-        if self.targets_dropped_table(&pending) {
+        if self.purge.targets_dropped_table(&self.core, &pending) {
             return reject(ctx, &pending, Rejection::TableDropped);
         }
         match &pending.request.kind {
-            RequestKind::DropTable => return self.drop_table(ctx, pending),
+            RequestKind::DropTable => {
+                let table = pending.request.key.table();
+                return drop_table::scan_dropped_table(&mut self.core, ctx, table, Some(pending));
+            }
             RequestKind::Get => return self.start_read(ctx, pending),
             RequestKind::TransactionStep(step) if **step == TransactionStep::Read => {
                 return self.start_read(ctx, pending);
             }
             RequestKind::Transact(_) => return self.start_single_group_transaction(ctx, pending),
             RequestKind::Scan(_) => return self.start_scan(ctx, pending, BTreeSet::new()),
-            RequestKind::ReadChanges(_) => return self.read_changes(ctx, pending),
-            RequestKind::ReadHistory(..) => return self.read_history(ctx, pending),
+            RequestKind::ReadChanges(_) => {
+                return change_feed::read_changes(&mut self.core, ctx, pending);
+            }
+            RequestKind::ReadHistory(..) => {
+                return self.derivations.read_history(&mut self.core, &self.purge, ctx, pending);
+            }
             _ => {}
         }
         let Some(pending) = self.run_index_task(ctx, pending) else {
@@ -72,25 +91,24 @@ impl RaftGroup {
         };
         let request = &pending.request;
         let request_id = request.attempt.request_id;
-        if self.overlay.dedup_record(&request.key, request_id).is_some() {
+        if self.core.overlay.dedup_record(&request.key, request_id).is_some() {
             return self.evaluate_request(ctx, LoadedRequest::without_read(pending, None), None);
         }
-        if let Some(error) = self.blocking_store_error() {
+        if let Some(error) = self.commits.blocking_error(&self.core) {
             return reject(ctx, &pending, error.into());
         }
         let read = StrictStoreRequest::Read {
-            group: self.id,
+            group: self.core.id,
             key: request.key.clone(),
             request_id: Some(request_id),
         };
-        let epoch = self.epoch;
-        let job_id = ctx.submit_to_store(read, Job::ReadForWrite { epoch, pending });
-        self.overlay.begin_read(job_id);
+        let epoch = self.core.epoch;
+        self.core.submit_read(ctx, read, Job::ReadForWrite { epoch, pending });
     }
 
     /// Redirects a request to the leader, or parks it until a leader can serve it.
     fn redirect_or_park(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
-        let leader = self.raft.leader().map(|leader| leader.node);
+        let leader = self.core.raft.leader().map(|leader| leader.node);
         match leader {
             Some(node) if node == ctx.me.node => {}
             Some(node) if !ctx.down_nodes.contains(&node) => {
@@ -98,55 +116,42 @@ impl RaftGroup {
                 return ctx.reply(pending.sender, reply);
             }
             // The first parked request has already triggered an election.
-            _ if !self.parked_requests.is_empty() => {}
-            Some(node) => self.raft.on_node_down(ctx.now_ms(), node, &mut self.actions),
-            None => self.request_election(ctx),
+            _ if !self.core.parked_requests.is_empty() => {}
+            Some(node) => self.core.raft.on_node_down(ctx.now_ms(), node, &mut self.core.actions),
+            None => self.core.request_election(ctx),
         }
-        self.park(ctx, pending);
-    }
-
-    pub(crate) fn park(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
-        ctx.deadlines.insert((pending.deadline_ms, self.id));
-        self.parked_requests.push(pending);
+        self.core.park(ctx, pending);
     }
 
     /// Removes a parked request. Returns `None` if the request is not parked, for example because
     /// it is being processed.
     pub fn unpark(&mut self, sender: RequestSender) -> Option<PendingRequest> {
-        let position = self.parked_requests.iter().position(|pending| pending.sender == sender)?;
-        Some(self.parked_requests.swap_remove(position))
-    }
-
-    /// Asks the preferred leader to campaign, or campaigns locally if that is this node or it is
-    /// down.
-    pub(crate) fn request_election(&mut self, ctx: &mut GroupContext) {
-        let preferred: Option<NodeId> =
-            self.raft.members().voters.first().map(|preferred| preferred.node);
-        match preferred
-            .filter(|preferred| *preferred != ctx.me.node && !ctx.down_nodes.contains(preferred))
-        {
-            Some(preferred) => ctx.control(preferred, self.id, ControlMessage::Campaign),
-            None => self.raft.campaign(ctx.now_ms(), &mut self.actions),
-        }
+        let position =
+            self.core.parked_requests.iter().position(|pending| pending.sender == sender)?;
+        Some(self.core.parked_requests.swap_remove(position))
     }
 
     /// Dispatches all requests that were waiting for a leader.
     pub fn serve_parked(&mut self, ctx: &mut GroupContext) {
-        for pending in std::mem::take(&mut self.parked_requests) {
+        for pending in std::mem::take(&mut self.core.parked_requests) {
             self.dispatch_request(ctx, pending);
         }
     }
 
     /// Resumes requests parked by backpressure, after entries were committed or applied.
     pub fn resume_parked(&mut self, ctx: &mut GroupContext) {
-        if !self.is_leader || self.parked_requests.is_empty() || self.overlay.is_full() {
+        if !self.core.is_leader
+            || self.core.parked_requests.is_empty()
+            || self.core.overlay.is_full()
+        {
             return;
         }
         // Resume in batches, because each request needs another store read.
-        let is_idle = self.last_proposed_index <= self.commit_index;
+        let is_idle = self.core.last_proposed_index <= self.core.commit_index;
         let batch_size = if is_idle { usize::MAX } else { RESUME_BATCH_SIZE };
-        let remaining = self.parked_requests.split_off(batch_size.min(self.parked_requests.len()));
-        for pending in std::mem::replace(&mut self.parked_requests, remaining) {
+        let remaining =
+            self.core.parked_requests.split_off(batch_size.min(self.core.parked_requests.len()));
+        for pending in std::mem::replace(&mut self.core.parked_requests, remaining) {
             self.dispatch_request(ctx, pending);
         }
     }
@@ -154,7 +159,8 @@ impl RaftGroup {
     /// Rejects the parked requests whose deadline has passed.
     pub fn time_out_parked(&mut self, ctx: &mut GroupContext) {
         let now_ms = ctx.now_ms();
-        for pending in self.parked_requests.extract_if(.., |pending| pending.deadline_ms <= now_ms)
+        for pending in
+            self.core.parked_requests.extract_if(.., |pending| pending.deadline_ms <= now_ms)
         {
             self.last_leaderless_ms = Some(now_ms);
             ctx.reply(pending.sender, MemberReply::NoLeader);
@@ -163,18 +169,19 @@ impl RaftGroup {
 
     fn start_read(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
         let is_batched = self.usable_leadership_ack(ctx).is_some();
-        let round = (!is_batched).then(|| self.responses.next_round());
-        if let Some((_, item)) = self.overlay.item(&pending.request.key, self.commit_index) {
+        let round = (!is_batched).then(|| self.core.responses.next_round());
+        if let Some((_, item)) =
+            self.core.overlay.item(&pending.request.key, self.core.commit_index)
+        {
             return self.complete_read(ctx, pending, round, item);
         }
         let read = StrictStoreRequest::Read {
-            group: self.id,
+            group: self.core.id,
             key: pending.request.key.clone(),
             request_id: None,
         };
-        let job = Job::Get { epoch: self.epoch, round, pending };
-        let job_id = ctx.submit_to_store(read, job);
-        self.overlay.begin_read(job_id);
+        let job = Job::Get { epoch: self.core.epoch, round, pending };
+        self.core.submit_read(ctx, read, job);
     }
 
     /// Completes a read of the committed item, handling write intents and expiry first.
@@ -194,14 +201,14 @@ impl RaftGroup {
         let group_version = match pending.request.kind {
             // Only read-only transactions need the group version.
             RequestKind::Get => Version(0),
-            _ => self.overlay.version(self.commit_index),
+            _ => self.core.overlay.version(self.core.commit_index),
         };
         self.respond_to_read(ctx, pending, round, (item, group_version));
     }
 
     /// Queues the response to a read until leadership is confirmed. The item was current at
     /// `group_version`.
-    pub(crate) fn respond_to_read(
+    pub(super) fn respond_to_read(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,
@@ -218,32 +225,24 @@ impl RaftGroup {
             is_logged: false,
         };
         match round.ok_or_else(|| self.usable_leadership_ack(ctx)) {
-            Ok(round) => self.respond_after_round(ctx, round, ready),
+            Ok(round) => self.core.respond_after(ctx, 0, round, ready),
             Err(None) => self.respond_after_next_round(ctx, ready),
-            Err(Some(ack)) => {
-                ctx.read_index.add(BatchedRead { group: self.id, epoch: self.epoch, ack, ready })
-            }
+            Err(Some(ack)) => ctx.read_index.add(BatchedRead {
+                group: self.core.id,
+                epoch: self.core.epoch,
+                ack,
+                ready,
+            }),
         }
     }
 
-    fn respond_after_round(
-        &mut self,
-        ctx: &mut GroupContext,
-        round: ReadRound,
-        ready: PendingResponse,
-    ) {
-        let mut released = Vec::new();
-        self.responses.add(0, round, ready, &mut released);
-        send_responses(ctx, released);
-    }
-
-    pub(crate) fn respond_after_next_round(
+    pub(super) fn respond_after_next_round(
         &mut self,
         ctx: &mut GroupContext,
         ready: PendingResponse,
     ) {
-        let round = self.responses.next_round();
-        self.respond_after_round(ctx, round, ready);
+        let round = self.core.responses.next_round();
+        self.core.respond_after(ctx, 0, round, ready);
     }
 
     /// Handles the store's reply for a client read.
@@ -255,15 +254,15 @@ impl RaftGroup {
         reply: StorageResult,
     ) {
         match reply {
-            _ if epoch != self.epoch => self.dispatch_request(ctx, pending),
+            _ if epoch != self.core.epoch => self.dispatch_request(ctx, pending),
             Err(error) => reject(ctx, &pending, error.into()),
             Ok(reply) => {
-                let newer = self.overlay.item(&pending.request.key, self.commit_index);
+                let newer = self.core.overlay.item(&pending.request.key, self.core.commit_index);
                 let item = newer.map_or_else(|| reply.into_item().0, |(_, item)| item);
                 self.complete_read(ctx, pending, round, item);
             }
         }
-        self.overlay.end_read(job);
+        self.core.overlay.end_read(job);
         self.execute_actions(ctx);
     }
 
@@ -277,7 +276,7 @@ impl RaftGroup {
     ) {
         match reply {
             _ if pending.deadline_ms <= ctx.now_ms() => {}
-            _ if epoch != self.epoch || !self.raft.can_serve() => {
+            _ if epoch != self.core.epoch || !self.core.raft.can_serve() => {
                 self.dispatch_request(ctx, pending)
             }
             Err(error) => reject(ctx, &pending, error.into()),
@@ -288,13 +287,13 @@ impl RaftGroup {
                 return self.execute_actions(ctx);
             }
         }
-        self.overlay.end_read(job);
+        self.core.overlay.end_read(job);
         self.execute_actions(ctx);
     }
 
     /// Evaluates a request, and releases its store read unless it must wait for a module.
     /// `module_run` is the module's result, if available.
-    pub(crate) fn evaluate_request(
+    pub(super) fn evaluate_request(
         &mut self,
         ctx: &mut GroupContext,
         loaded: LoadedRequest,
@@ -302,7 +301,7 @@ impl RaftGroup {
     ) {
         let read_job = loaded.read_job;
         if !self.run_evaluation(ctx, loaded, module_run) {
-            self.overlay.end_read(read_job);
+            self.core.overlay.end_read(read_job);
         }
     }
 
@@ -314,34 +313,34 @@ impl RaftGroup {
         mut loaded: LoadedRequest,
         module_run: Option<&OperationRun>,
     ) -> bool {
-        if self.targets_dropped_table(&loaded.pending) {
+        if self.purge.targets_dropped_table(&self.core, &loaded.pending) {
             reject(ctx, &loaded.pending, Rejection::TableDropped);
             return false;
         }
-        if !self.sync_derivation(ctx, loaded.pending.request.key.table()) {
-            self.park(ctx, loaded.pending);
+        if !self.derivations.sync(
+            &mut self.core,
+            &self.purge,
+            ctx,
+            loaded.pending.request.key.table(),
+        ) {
+            self.core.park(ctx, loaded.pending);
             return false;
         }
         let coordinator_timed_out = self.coordinator_timed_out(ctx, &loaded.pending.request.kind);
         loop {
             let request = &loaded.pending.request;
-            let overlay_item = self.overlay.item(&request.key, Index::MAX);
+            let overlay_item = self.core.overlay.item(&request.key, Index::MAX);
             let (observed_index, newest) = match &overlay_item {
                 Some((index, item)) => (*index, item.as_ref()),
                 None => (0, loaded.stored_item.as_ref()),
             };
             let (dedup_index, dedup_record) = self.find_dedup_record(ctx, &loaded);
-            let ignores_horizon = is_planted(PlantedBug::DedupExpiredLocally);
-            let current = EvaluationContext {
-                is_expired: self.is_expired(ctx, newest),
-                item: newest,
-                dedup_record,
-                dedup_horizon_us: if ignores_horizon { 0 } else { self.proposed_dedup_horizon_us },
-                now_us: ctx.time_us,
-                next_version: self.next_version(),
-                module_run,
-                coordinator_timed_out,
-            };
+            let base = self.evaluation_context(ctx, newest);
+            let mut current =
+                EvaluationContext { dedup_record, module_run, coordinator_timed_out, ..base };
+            if is_planted(PlantedBug::DedupExpiredLocally) {
+                current.dedup_horizon_us = 0;
+            }
             match evaluate::evaluate(request, &current) {
                 Evaluation::Expired => {
                     if !self.propose_expiry(ctx, &request.key, newest) {
@@ -366,7 +365,7 @@ impl RaftGroup {
                 }
                 Evaluation::Respond(response) => {
                     let observed_index = observed_index.max(dedup_index);
-                    self.respond_when_confirmed(
+                    self.core.respond_when_confirmed(
                         ctx,
                         loaded.pending.sender,
                         observed_index,
@@ -381,7 +380,7 @@ impl RaftGroup {
             }
         }
         // A proposal was rejected because of backpressure.
-        self.park(ctx, loaded.pending);
+        self.core.park(ctx, loaded.pending);
         false
     }
 
@@ -394,7 +393,7 @@ impl RaftGroup {
     ) -> (Index, Option<&'a DedupRecord>) {
         let request = &loaded.pending.request;
         let (index, dedup_record) =
-            match self.overlay.dedup_record(&request.key, request.attempt.request_id) {
+            match self.core.overlay.dedup_record(&request.key, request.attempt.request_id) {
                 Some((index, dedup_record)) => (index, Some(dedup_record)),
                 None => (0, loaded.dedup_record.as_ref()),
             };
@@ -407,31 +406,6 @@ impl RaftGroup {
         (index, dedup_record.filter(|record| !skips_dedup && !has_expired(record)))
     }
 
-    /// Queues a response without a log entry. It is sent once `observed_index` is committed and
-    /// ReadIndex has confirmed leadership.
-    pub(crate) fn respond_when_confirmed(
-        &mut self,
-        ctx: &mut GroupContext,
-        sender: RequestSender,
-        observed_index: Index,
-        response: Response,
-    ) {
-        let mut round = self.responses.next_round();
-        if is_planted(PlantedBug::RejectionSkipsReadIndex) {
-            round = 0;
-        }
-        // This rejection may depend on an uncommitted deduplication horizon, which only this leader
-        // can have proposed.
-        let index = match response {
-            Response::Rejected(Rejection::DedupRecordExpired) => self.last_proposed_index,
-            _ => observed_index,
-        };
-        let ready = PendingResponse { sender, response, is_logged: false };
-        let mut released = Vec::new();
-        self.responses.add(index, round, ready, &mut released);
-        send_responses(ctx, released);
-    }
-
     /// Proposes a request's write, and queues the response until it is committed. Returns false
     /// under backpressure.
     fn propose_and_respond(
@@ -442,13 +416,20 @@ impl RaftGroup {
         returned_item: Option<Item>,
     ) -> bool {
         let (sender, outcome) = (pending.sender, write.dedup_record.outcome.clone());
-        let rows = match self.derived_rows(ctx, &pending.request.kind, &write, before) {
+        let rows = match self.derivations.rows(
+            &self.core,
+            &self.purge,
+            ctx,
+            &pending.request.kind,
+            &write,
+            before,
+        ) {
             Ok(rows) => rows,
             Err(rejection) => {
-                self.respond_when_confirmed(
+                self.core.respond_when_confirmed(
                     ctx,
                     sender,
-                    self.last_proposed_index,
+                    self.core.last_proposed_index,
                     Response::Rejected(rejection),
                 );
                 return true;
@@ -462,16 +443,14 @@ impl RaftGroup {
             response: Response::Written { outcome, returned_item },
             is_logged: true,
         };
-        let mut released = Vec::new();
         let required_index = if is_planted(PlantedBug::AnsweredUncommitted) { 0 } else { index };
-        self.responses.add(required_index, 0, ready, &mut released);
-        send_responses(ctx, released);
+        self.core.respond_after(ctx, required_index, 0, ready);
         self.expire_old_dedup_records(ctx);
         true
     }
 
     /// Returns true if the item exists and its TTL has expired.
-    pub(crate) fn is_expired(&self, ctx: &GroupContext, item: Option<&Item>) -> bool {
+    pub(super) fn is_expired(&self, ctx: &GroupContext, item: Option<&Item>) -> bool {
         item.is_some_and(|item| {
             let is_expired = (self.leases).is_expired(item, ctx.now_ms(), ctx.time_us);
             // An item with a write intent does not expire.
@@ -481,27 +460,26 @@ impl RaftGroup {
 
     /// Proposes a command, and adds its writes to the overlay. Returns its index, or `None` under
     /// backpressure.
-    pub(crate) fn propose_command(
+    pub(super) fn propose_command(
         &mut self,
         ctx: &GroupContext,
         command: Command,
         writes: &[Arc<Write>],
     ) -> Option<Index> {
-        if self.overlay.is_full() {
+        if self.core.overlay.is_full() {
             return None;
         }
         let now_ms = ctx.now_ms();
-        let first = self.next_version();
-        let index = self.raft.propose(now_ms, command, &mut self.actions)?;
-        self.last_proposed_index = index;
+        let first = self.core.next_version();
+        let index = self.core.propose(now_ms, command)?;
         for (write, version) in writes.iter().zip((first.0..).map(Version)) {
             if let Some(expires_at_us) = write.change.expires_at_us() {
                 let times_us = (write.written_at_us, expires_at_us);
                 self.leases.record_write(now_ms, version, times_us);
             }
-            self.parked_requests.extend(self.intents.on_write(&write.key));
+            self.core.parked_requests.extend(self.intents.on_write(&write.key));
         }
-        self.overlay.propose(index, writes);
+        self.core.overlay.propose(index, writes);
         Some(index)
     }
 
@@ -509,44 +487,77 @@ impl RaftGroup {
     /// that another bump is rarely needed. Returns false under backpressure.
     fn propose_version_bump(&mut self, ctx: &GroupContext, above: Version) -> bool {
         let min_version = ctx.time_us.max(above.0);
-        let offset = min_version.saturating_sub(self.raft.next_index());
+        let offset = min_version.saturating_sub(self.core.raft.next_index());
         let command = Command::BumpVersions { offset };
-        let proposed = self.raft.propose(ctx.now_ms(), command, &mut self.actions);
-        let Some(index) = proposed else {
+        let Some(index) = self.core.propose(ctx.now_ms(), command) else {
             return false;
         };
-        self.last_proposed_index = index;
-        self.overlay.set_version_offset(index, offset);
+        self.core.overlay.set_version_offset(index, offset);
         true
     }
 
     /// Proposes to expire deduplication records past their retention, at most once per
     /// [`DEDUP_EXPIRY_INTERVAL_US`].
-    pub(crate) fn expire_old_dedup_records(&mut self, ctx: &GroupContext) {
+    pub(super) fn expire_old_dedup_records(&mut self, ctx: &GroupContext) {
         // Add a margin for clock skew, so that no record expires early by another leader's clock.
         let before_us = (ctx.time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
-        if before_us >= self.proposed_dedup_horizon_us.saturating_add(DEDUP_EXPIRY_INTERVAL_US) {
-            self.propose_dedup_expiry(ctx.now_ms(), before_us);
+        if before_us >= self.core.proposed_dedup_horizon_us.saturating_add(DEDUP_EXPIRY_INTERVAL_US)
+        {
+            self.core.propose_dedup_expiry(ctx.now_ms(), before_us);
         }
     }
 
-    /// Proposes to expire the deduplication records of requests first sent before this time.
-    pub(crate) fn propose_dedup_expiry(&mut self, now_ms: u64, before_us: u64) {
-        let command = Command::ExpireResponses { before_us };
-        let proposed = self.raft.propose(now_ms, command, &mut self.actions);
-        if let Some(index) = proposed {
-            self.last_proposed_index = index;
-            self.proposed_dedup_horizon_us = before_us;
+    /// Proposes a write and its derived rows as one log entry. Returns `None` under backpressure.
+    pub(super) fn propose_write(
+        &mut self,
+        ctx: &GroupContext,
+        write: Write,
+        mut rows: Vec<Arc<Write>>,
+    ) -> Option<Index> {
+        let write = Arc::new(write);
+        if rows.is_empty() {
+            let command = Command::Write(write.clone());
+            return self.propose_command(ctx, command, std::slice::from_ref(&write));
+        }
+        rows.insert(0, write);
+        self.propose_command(ctx, Command::WriteBatch(rows.clone()), &rows)
+    }
+
+    /// Proposes the deletion of these rows. Returns false under backpressure.
+    pub(super) fn propose_deletes(&mut self, ctx: &GroupContext, keys: &[ItemKey]) -> bool {
+        let delete =
+            |key: &ItemKey| Arc::new(internal_write(key.clone(), Change::Delete, ctx.time_us));
+        let writes: Vec<Arc<Write>> = keys.iter().map(delete).collect();
+        let command = Command::WriteBatch(writes.clone());
+        writes.is_empty() || self.propose_command(ctx, command, &writes).is_some()
+    }
+
+    /// Collects the leader's state for evaluating a request on `item`. Single writes and transactions
+    /// both start from it, so a check in [`evaluate::evaluate`] gets its inputs here.
+    pub(super) fn evaluation_context<'a>(
+        &self,
+        ctx: &GroupContext,
+        item: Option<&'a Item>,
+    ) -> EvaluationContext<'a> {
+        EvaluationContext {
+            item,
+            is_expired: self.is_expired(ctx, item),
+            dedup_record: None,
+            dedup_horizon_us: self.core.proposed_dedup_horizon_us,
+            now_us: ctx.time_us,
+            next_version: self.core.next_version(),
+            module_run: None,
+            coordinator_timed_out: false,
         }
     }
 }
 
 /// Generates a request id. It starts with a timestamp, so that stores insert it in append order.
-pub(crate) fn generate_request_id(ctx: &mut GroupContext) -> StrictRequestId {
+pub(super) fn generate_request_id(ctx: &mut GroupContext) -> StrictRequestId {
     let time = u128::from(ctx.time_us) << 64;
     StrictRequestId((time | u128::from((ctx.rng)())).to_be_bytes())
 }
 
-pub(crate) fn reject(ctx: &mut GroupContext, pending: &PendingRequest, rejection: Rejection) {
+pub(super) fn reject(ctx: &mut GroupContext, pending: &PendingRequest, rejection: Rejection) {
     ctx.respond(pending.sender, Response::Rejected(rejection));
 }

@@ -12,9 +12,9 @@ use kinfold_causality::id::ItemKey;
 
 use crate::entry::DedupRecord;
 use crate::evaluate::{OperationResult, OperationRun};
+use crate::groups::RaftGroups;
 use crate::groups::context::{GroupContext, Job, PendingRequest};
 use crate::groups::group::RaftGroup;
-use crate::groups::{Effect, RaftGroups};
 use crate::request::Item;
 
 /// An operation for the runtime to run in a data type module.
@@ -51,7 +51,7 @@ impl LoadedRequest {
 impl RaftGroup {
     /// Runs the request's operation in the module, or queues it behind the item's running
     /// operation.
-    pub(crate) fn run_operation(
+    pub(super) fn run_operation(
         &mut self,
         ctx: &mut GroupContext,
         loaded: LoadedRequest,
@@ -68,16 +68,16 @@ impl RaftGroup {
         let call = OperationCall {
             operation: operation.clone(),
             state: item.map(|item| item.state.as_ref().unwrap_or(&item.value).clone()),
-            event: (self.next_version().0, ctx.time_us),
+            event: (self.core.next_version().0, ctx.time_us),
             key: key.clone(),
         };
         self.operation_queues.insert(key, VecDeque::new());
-        let (epoch, base_version) = (self.epoch, item.map(|item| item.version));
+        let (epoch, base_version) = (self.core.epoch, item.map(|item| item.version));
         ctx.call_module(call, Job::RunOperation { epoch, base_version, loaded: Box::new(loaded) });
     }
 
     /// Evaluates a request with its module result, and starts the item's next queued operation.
-    pub(crate) fn on_operation_result(
+    pub(super) fn on_operation_result(
         &mut self,
         ctx: &mut GroupContext,
         epoch: u64,
@@ -86,9 +86,9 @@ impl RaftGroup {
     ) {
         let key = loaded.pending.request.key.clone();
         let mut waiting = self.operation_queues.remove(&key).unwrap_or_default();
-        if epoch != self.epoch {
+        if epoch != self.core.epoch {
             for loaded in std::iter::once(loaded).chain(waiting) {
-                self.overlay.end_read(loaded.read_job);
+                self.core.overlay.end_read(loaded.read_job);
                 self.dispatch_request(ctx, loaded.pending);
             }
             return self.execute_actions(ctx);
@@ -96,7 +96,7 @@ impl RaftGroup {
         if loaded.pending.deadline_ms > ctx.now_ms() {
             self.evaluate_request(ctx, loaded, Some(module_run));
         } else {
-            self.overlay.end_read(loaded.read_job);
+            self.core.overlay.end_read(loaded.read_job);
         }
         while !self.operation_queues.contains_key(&key)
             && let Some(next) = waiting.pop_front()
@@ -122,14 +122,5 @@ impl RaftGroups {
                 group.on_operation_result(ctx, epoch, *loaded, &module_run);
             });
         }
-    }
-}
-
-impl GroupContext {
-    /// Emits the effect that runs an operation in the table's module.
-    fn call_module(&mut self, call: OperationCall, job: Job) {
-        let job = self.register_job(job);
-        let call = Box::new(call);
-        self.effects.push(Effect::RunOperation { job, run: call });
     }
 }

@@ -207,7 +207,7 @@ impl RaftGroup {
     /// needs its own round.
     pub fn usable_leadership_ack(&self, ctx: &GroupContext) -> Option<LeadershipAck> {
         let is_usable = |ack: &LeadershipAck| {
-            let members = self.raft.members();
+            let members = self.core.raft.members();
             !ctx.down_nodes.contains(&ack.follower.node) && ack.forms_quorum(ctx.me, members)
         };
         self.leadership_ack.filter(is_usable)
@@ -238,8 +238,8 @@ impl RaftGroup {
         count: TermChangeCount,
     ) {
         let BatchedRead { ack, ready, .. } = read;
-        if read.epoch != self.epoch || !self.is_leader {
-            let leader = self.raft.leader().map(|leader| leader.node);
+        if read.epoch != self.core.epoch || !self.core.is_leader {
+            let leader = self.core.raft.leader().map(|leader| leader.node);
             let may_have_applied = false;
             let reply = MemberReply::NotLeader { leader, may_have_applied };
             return ctx.reply(ready.sender, reply);

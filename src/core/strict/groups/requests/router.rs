@@ -170,7 +170,7 @@ impl RaftGroups {
     /// Returns the last known leader of a partition, or `None` if this node knows of none.
     pub fn leader(&self, partition: Partition) -> Option<NodeId> {
         let group = self.groups.get(&partition);
-        let leader = group.and_then(|group| group.raft.leader());
+        let leader = group.and_then(|group| group.core.raft.leader());
         let leader = leader.map(|leader| leader.node);
         leader.or_else(|| self.router.leader_cache.get(&partition).copied())
     }
@@ -246,7 +246,7 @@ impl RaftGroups {
         let group = self.groups.get(&partition)?;
         let is_eligible =
             routed.failed_node != Some(relay) && !self.ctx.down_nodes.contains(&relay);
-        let is_needed = group.raft.leader().is_none() && routed.may_relay();
+        let is_needed = group.core.raft.leader().is_none() && routed.may_relay();
         (is_eligible && is_needed).then_some(relay)
     }
 
@@ -302,10 +302,10 @@ impl RaftGroups {
             return Some(me);
         }
         let group = self.group(partition);
-        if let Some(group) = group.filter(|group| !is_stale && !group.raft.is_removed()) {
+        if let Some(group) = group.filter(|group| !is_stale && !group.core.raft.is_removed()) {
             // Without a responsive leader, queue the request on the local member until one is
             // elected.
-            let leader = group.raft.leader().map(|leader| leader.node);
+            let leader = group.core.raft.leader().map(|leader| leader.node);
             let leader = leader.filter(|node| is_eligible(node, &self.ctx.down_nodes));
             return Some(leader.unwrap_or(me));
         }
@@ -460,7 +460,7 @@ impl RaftGroups {
         let other = group.and_then(|group| {
             let other = group.nodes().find(|node| *node != me && !down.contains(node));
             other.filter(|_| {
-                routed.may_relay() && !group.is_leader && group.unpark(sender).is_some()
+                routed.may_relay() && !group.core.is_leader && group.unpark(sender).is_some()
             })
         });
         if other.is_some() {

@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::ItemKey;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::response_queue::ReadRound;
 use crate::derived::rows::internal_write;
@@ -33,20 +32,19 @@ impl RaftGroup {
             return;
         };
         // Read extra items, because the overlay may have deleted some of the stored ones.
-        let overlay_count = self.overlay.items(&scan.range, self.commit_index).len();
+        let overlay_count = self.core.overlay.items(&scan.range, self.core.commit_index).len();
         let extra_limit = u32::try_from(overlay_count).unwrap_or(u32::MAX);
         let read = StrictStoreRequest::Scan {
-            group: self.id,
+            group: self.core.id,
             scan: RangeScan { limit: scan.limit.saturating_add(extra_limit), ..scan.clone() },
         };
         let job = Job::Scan {
-            epoch: self.epoch,
-            round: self.responses.next_round(),
+            epoch: self.core.epoch,
+            round: self.core.responses.next_round(),
             pending,
             committed_txns,
         };
-        let job_id = ctx.submit_to_store(read, job);
-        self.overlay.begin_read(job_id);
+        self.core.submit_read(ctx, read, job);
     }
 
     /// Handles the page that the store has read for a range scan.
@@ -63,14 +61,14 @@ impl RaftGroup {
         reply: StorageResult,
     ) {
         match reply {
-            _ if epoch != self.epoch => self.dispatch_request(ctx, pending),
+            _ if epoch != self.core.epoch => self.dispatch_request(ctx, pending),
             Ok(StrictStoreReply::ScanPage(stored_page)) => {
                 self.complete_scan_page(ctx, pending, round, (stored_page, committed_txns));
             }
             Ok(_) => {}
             Err(error) => reject(ctx, &pending, error.into()),
         }
-        self.overlay.end_read(job);
+        self.core.overlay.end_read(job);
         self.execute_actions(ctx);
     }
 
@@ -88,9 +86,9 @@ impl RaftGroup {
         let stored: BTreeMap<ItemKey, Item> = items.into_iter().collect();
         // The page includes the writes through index `up_to`, and the response waits for
         // `required_index` to commit.
-        let (mut up_to, mut required_index) = (self.commit_index, 0);
+        let (mut up_to, mut required_index) = (self.core.commit_index, 0);
         let page = loop {
-            let page = self.merge_overlay(scan, &stored, resume_after.as_ref(), up_to);
+            let page = self.core.merge_overlay(scan, &stored, resume_after.as_ref(), up_to);
             let items = page.items.iter();
             // A transaction record does not expire until its intents are resolved.
             let expired = items.filter(|(key, item)| {
@@ -102,58 +100,12 @@ impl RaftGroup {
             }
             for key in expired {
                 if !self.expire_if_due(ctx, &key, stored.get(&key)) {
-                    return self.park(ctx, pending);
+                    return self.core.park(ctx, pending);
                 }
             }
-            (up_to, required_index) = (Index::MAX, self.last_proposed_index);
+            (up_to, required_index) = (Index::MAX, self.core.last_proposed_index);
         };
         self.resolve_scan_intents(ctx, pending, (round, required_index), (page, committed_txns));
-    }
-
-    /// Merges the committed writes from the overlay into a page read from the store.
-    pub(crate) fn merge_committed_writes(
-        &self,
-        scan: &RangeScan,
-        stored_page: RangeScanPage,
-    ) -> RangeScanPage {
-        let stored = stored_page.items.into_iter().collect();
-        self.merge_overlay(scan, &stored, stored_page.resume_after.as_ref(), self.commit_index)
-    }
-
-    /// Merges the overlay's writes through index `up_to` into the stored items.
-    fn merge_overlay(
-        &self,
-        scan: &RangeScan,
-        stored: &BTreeMap<ItemKey, Item>,
-        resume_after: Option<&ItemKey>,
-        up_to: Index,
-    ) -> RangeScanPage {
-        let mut items = stored.clone();
-        let is_beyond_page = |key: &ItemKey| {
-            resume_after.is_some_and(|resume_after| {
-                if scan.reverse { key < resume_after } else { key > resume_after }
-            })
-        };
-        let overlay_items = if is_planted(PlantedBug::StaleStoreReadUsed) {
-            Vec::new()
-        } else {
-            self.overlay.items(&scan.range, up_to)
-        };
-        // Keys beyond the end of the store's page belong to the next page.
-        for (key, (_, new_state)) in
-            overlay_items.into_iter().filter(|(key, _)| !is_beyond_page(key))
-        {
-            match new_state {
-                Some(item) => items.insert(key, item),
-                None => items.remove(&key),
-            };
-        }
-        let resume_after = resume_after.cloned();
-        if scan.reverse {
-            RangeScanPage::new(scan, items.into_iter().rev(), resume_after)
-        } else {
-            RangeScanPage::new(scan, items.into_iter(), resume_after)
-        }
     }
 
     /// Proposes an item's expiry, unless an in-flight write has replaced it. Returns false under
@@ -164,7 +116,7 @@ impl RaftGroup {
         key: &ItemKey,
         stored: Option<&Item>,
     ) -> bool {
-        let newest = self.overlay.item(key, Index::MAX);
+        let newest = self.core.overlay.item(key, Index::MAX);
         let newest = newest.map_or(stored.cloned(), |(_, item)| item);
         if !self.is_expired(ctx, newest.as_ref()) {
             return true;
@@ -173,17 +125,18 @@ impl RaftGroup {
     }
 
     /// Proposes the deletion of an expired item. Returns false under backpressure.
-    pub(crate) fn propose_expiry(
+    pub(super) fn propose_expiry(
         &mut self,
         ctx: &mut GroupContext,
         key: &ItemKey,
         item: Option<&Item>,
     ) -> bool {
-        if !self.sync_derivation(ctx, key.table()) {
+        if !self.derivations.sync(&mut self.core, &self.purge, ctx, key.table()) {
             return false;
         }
         let write = internal_write(key.clone(), Change::Expire, ctx.time_us);
-        let rows = self.derived_rows(ctx, &RequestKind::Get, &write, item);
+        let rows =
+            self.derivations.rows(&self.core, &self.purge, ctx, &RequestKind::Get, &write, item);
         rows.is_ok_and(|rows| self.propose_write(ctx, write, rows).is_some())
     }
 }

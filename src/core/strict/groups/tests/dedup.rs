@@ -10,7 +10,7 @@ fn oldest_dedup_records_expire_when_node_exceeds_limit() {
     let mut cluster = three_node_cluster();
     // Node 2 is a follower, so it must ask the leader to expire the records.
     let limited_node = cluster.nodes[2].groups.as_mut().expect("the node is running");
-    limited_node.max_dedup_bytes = MAX_DEDUP_BYTES;
+    limited_node.dedup_limiter.max_bytes = MAX_DEDUP_BYTES;
     let (old_id, recent_id) = (StrictRequestId([1; 16]), StrictRequestId([2; 16]));
     assert!(is_success(&call_with_id(&mut cluster, 1, &put("old"), 1_000, (old_id, true))));
     for _ in 0..20 {

@@ -378,7 +378,7 @@ fn extreme_request_time_and_history_retention_do_not_overflow() {
     definition.history.as_mut().expect("the table has a history").retention_us = u64::MAX;
     let key = ItemKey::new(definition.table, b"key", None);
     cluster.step(1, Event::SetDerivations(vec![Arc::new(definition)]));
-    cluster.nodes[2].groups.as_mut().expect("the node runs").max_dedup_bytes = 0;
+    cluster.nodes[2].groups.as_mut().expect("the node runs").dedup_limiter.max_bytes = 0;
     let mut write = request(Partition(0), key, put("second"), 1);
     write.attempt.sent_us = u64::MAX;
     cluster.step(

@@ -55,7 +55,7 @@ impl TestCluster {
         };
         self.nodes.iter().all(|other| {
             let groups = other.groups.iter().flat_map(|groups| groups.groups.iter());
-            let mut running = groups.map(|(element, group)| (*element, group.raft.members()));
+            let mut running = groups.map(|(element, group)| (*element, group.core.raft.members()));
             let mut stored = other.store.groups.iter();
             running.all(|(partition, members)| is_safe(partition, members))
                 && stored.all(|(partition, replica)| is_safe(*partition, &replica.state.members))

@@ -92,7 +92,8 @@ fn rebuilt_replica_counts_only_once_it_is_a_voter() {
             assert!(cluster.now_ms < until_ms, "{:?}", {
                 let groups = cluster.nodes.iter().filter_map(|node| node.groups.as_ref());
                 let groups = groups.flat_map(|groups| groups.groups.values());
-                let members = groups.map(|group| (group.is_leader, group.raft.members().clone()));
+                let members =
+                    groups.map(|group| (group.core.is_leader, group.core.raft.members().clone()));
                 members.collect::<Vec<_>>()
             });
         }

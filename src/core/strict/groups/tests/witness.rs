@@ -65,8 +65,8 @@ pub fn await_writes(cluster: &mut TestCluster, requests: &[u64]) {
 fn witnesses(cluster: &TestCluster, partition: u32) -> Vec<Member> {
     let groups = cluster.nodes.iter().filter_map(|node| node.groups.as_ref());
     let mut groups = groups.filter_map(|groups| groups.groups.get(&Partition(partition)));
-    let leader = groups.find(|group| group.is_leader);
-    leader.map_or_else(Vec::new, |group| group.raft.members().witnesses.clone())
+    let leader = groups.find(|group| group.core.is_leader);
+    leader.map_or_else(Vec::new, |group| group.core.raft.members().witnesses.clone())
 }
 
 /// Advances the simulation in 1 ms steps until the condition holds.
@@ -80,7 +80,7 @@ fn wait_until(cluster: &mut TestCluster, condition: impl Fn(&TestCluster) -> boo
 /// Returns the membership of partition 0 according to node 0.
 fn members(cluster: &TestCluster) -> Membership {
     let groups = cluster.nodes[0].groups.as_ref().expect("the node is running");
-    groups.groups[&Partition(0)].raft.members().clone()
+    groups.groups[&Partition(0)].core.raft.members().clone()
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn leaders(cluster: &TestCluster) -> Vec<Option<(usize, Term)>> {
         let mut nodes = cluster.nodes.iter().enumerate();
         nodes.find_map(|(node_index, node)| {
             let group = node.groups.as_ref()?.groups.get(&Partition(partition))?;
-            group.is_leader.then(|| (node_index, group.raft.hard_state().term))
+            group.core.is_leader.then(|| (node_index, group.core.raft.hard_state().term))
         })
     };
     (0..cluster.config.partitions).map(leader_of).collect()

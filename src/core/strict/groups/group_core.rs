@@ -1,0 +1,170 @@
+//! The part of a group member that features build on: proposals, store reads and responses.
+
+use std::collections::BTreeMap;
+
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
+use super::context::{GroupContext, Job, PendingRequest, RequestSender};
+use super::group::send_responses;
+use super::messages::ControlMessage;
+use super::requests::overlay::WriteOverlay;
+use super::requests::response_queue::{PendingResponse, ReadRound, ResponseQueue};
+use crate::entry::{Command, Index, Term};
+use crate::raft::{Action, Raft};
+use crate::request::{Item, RangeScan, RangeScanPage, Rejection, Response, Version};
+use crate::storage::{GroupState, StrictStoreRequest};
+
+/// A member's Raft instance, replicated state and in-flight requests.
+#[derive(Debug)]
+pub(crate) struct GroupCore {
+    pub id: Partition,
+    pub raft: Raft,
+    pub overlay: WriteOverlay,
+    pub responses: ResponseQueue,
+    /// Requests that wait for a leader, or for backpressure to ease.
+    pub parked_requests: Vec<PendingRequest>,
+    /// The leadership epoch, incremented on every leadership change. Identifies asynchronous work
+    /// that was started before the change.
+    pub epoch: u64,
+    /// The index of the last committed entry.
+    pub commit_index: Index,
+    /// The index of the last entry that this member proposed as leader.
+    pub last_proposed_index: Index,
+    /// True if this member is the leader. Stays true during a leadership transfer, when it cannot
+    /// serve.
+    pub is_leader: bool,
+    /// The replicated state as of the last committed entry.
+    pub state: GroupState,
+    /// Like [`GroupState::dedup_horizon_us`], but including the entries that this leader has proposed.
+    pub proposed_dedup_horizon_us: u64,
+    pub actions: Vec<Action>,
+    /// The index and term of the last entry that the store has applied.
+    pub store_applied: (Index, Term),
+}
+
+impl GroupCore {
+    /// Proposes a command. Returns its log index, or `None` if Raft rejects the proposal.
+    pub fn propose(&mut self, now_ms: u64, command: Command) -> Option<Index> {
+        self.last_proposed_index = self.raft.propose(now_ms, command, &mut self.actions)?;
+        Some(self.last_proposed_index)
+    }
+
+    /// Submits a store read. The overlay retains later writes until the job's handler ends the read.
+    pub fn submit_read(&mut self, ctx: &mut GroupContext, read: StrictStoreRequest, job: Job) {
+        self.overlay.begin_read(ctx.submit_to_store(read, job));
+    }
+
+    /// Sends a response once `index` is committed and `round` is confirmed. 0 skips a condition.
+    pub fn respond_after(
+        &mut self,
+        ctx: &mut GroupContext,
+        index: Index,
+        round: ReadRound,
+        ready: PendingResponse,
+    ) {
+        let mut released = Vec::new();
+        self.responses.add(index, round, ready, &mut released);
+        send_responses(ctx, released);
+    }
+
+    /// Returns the item version of the next proposed write.
+    pub fn next_version(&self) -> Version {
+        self.overlay.version(self.raft.next_index())
+    }
+
+    pub fn park(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        ctx.deadlines.insert((pending.deadline_ms, self.id));
+        self.parked_requests.push(pending);
+    }
+
+    /// Asks the preferred leader to campaign, or campaigns locally if that is this node or it is
+    /// down.
+    pub fn request_election(&mut self, ctx: &mut GroupContext) {
+        let preferred: Option<NodeId> =
+            self.raft.members().voters.first().map(|preferred| preferred.node);
+        match preferred
+            .filter(|preferred| *preferred != ctx.me.node && !ctx.down_nodes.contains(preferred))
+        {
+            Some(preferred) => ctx.control(preferred, self.id, ControlMessage::Campaign),
+            None => self.raft.campaign(ctx.now_ms(), &mut self.actions),
+        }
+    }
+
+    /// Queues a response without a log entry. It is sent once `observed_index` is committed and
+    /// ReadIndex has confirmed leadership.
+    pub fn respond_when_confirmed(
+        &mut self,
+        ctx: &mut GroupContext,
+        sender: RequestSender,
+        observed_index: Index,
+        response: Response,
+    ) {
+        let mut round = self.responses.next_round();
+        if is_planted(PlantedBug::RejectionSkipsReadIndex) {
+            round = 0;
+        }
+        // This rejection may depend on an uncommitted deduplication horizon, which only this leader
+        // can have proposed.
+        let index = match response {
+            Response::Rejected(Rejection::DedupRecordExpired) => self.last_proposed_index,
+            _ => observed_index,
+        };
+        let ready = PendingResponse { sender, response, is_logged: false };
+        self.respond_after(ctx, index, round, ready);
+    }
+
+    /// Proposes to expire the deduplication records of requests first sent before this time.
+    pub fn propose_dedup_expiry(&mut self, now_ms: u64, before_us: u64) {
+        let command = Command::ExpireResponses { before_us };
+        if self.propose(now_ms, command).is_some() {
+            self.proposed_dedup_horizon_us = before_us;
+        }
+    }
+
+    /// Merges the committed writes from the overlay into a page read from the store.
+    pub fn merge_committed_writes(
+        &self,
+        scan: &RangeScan,
+        stored_page: RangeScanPage,
+    ) -> RangeScanPage {
+        let stored = stored_page.items.into_iter().collect();
+        self.merge_overlay(scan, &stored, stored_page.resume_after.as_ref(), self.commit_index)
+    }
+
+    /// Merges the overlay's writes through index `up_to` into the stored items.
+    pub fn merge_overlay(
+        &self,
+        scan: &RangeScan,
+        stored: &BTreeMap<ItemKey, Item>,
+        resume_after: Option<&ItemKey>,
+        up_to: Index,
+    ) -> RangeScanPage {
+        let mut items = stored.clone();
+        let is_beyond_page = |key: &ItemKey| {
+            resume_after.is_some_and(|resume_after| {
+                if scan.reverse { key < resume_after } else { key > resume_after }
+            })
+        };
+        let overlay_items = if is_planted(PlantedBug::StaleStoreReadUsed) {
+            Vec::new()
+        } else {
+            self.overlay.items(&scan.range, up_to)
+        };
+        // Keys beyond the end of the store's page belong to the next page.
+        for (key, (_, new_state)) in
+            overlay_items.into_iter().filter(|(key, _)| !is_beyond_page(key))
+        {
+            match new_state {
+                Some(item) => items.insert(key, item),
+                None => items.remove(&key),
+            };
+        }
+        let resume_after = resume_after.cloned();
+        if scan.reverse {
+            RangeScanPage::new(scan, items.into_iter().rev(), resume_after)
+        } else {
+            RangeScanPage::new(scan, items.into_iter(), resume_after)
+        }
+    }
+}
