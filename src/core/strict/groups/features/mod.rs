@@ -6,6 +6,7 @@
 //! | `audit` | consistency check between replicas |
 //! | `expiry` | TTL expiry |
 //! | `drop_table` | purging of dropped tables |
+//! | `change_feed` | the change feed |
 //! | `derived`, `outbox` | histories, indexes and delivery of global index updates |
 //! | `coordinators` | transaction coordinators |
 //! | `single_group` | transactions within one group |

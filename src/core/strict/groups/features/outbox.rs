@@ -150,7 +150,7 @@ impl OutboxDelivery {
         Some(self.pass.as_mut()?.finish_page()?.into_iter().map(OutboxRecord::key).collect())
     }
 
-    /// Reads the next page if the acknowledged records were removed and more follow, or ends the pass.
+    /// Ends the pass, unless the acknowledged records were removed and another page follows.
     pub fn continue_pass(
         &mut self,
         core: &mut GroupCore,

@@ -13,7 +13,7 @@
 //! | `read_index` | ReadIndex batched across groups |
 //! | `dedup` | expiry and size limit of deduplication tables |
 //! | `operations` | operations that run in a data type module |
-//! | `scan`, `change_feed` | range scans and the change feed |
+//! | `scan` | range scans |
 
 pub(super) mod dedup;
 pub(super) mod operations;
