@@ -22,7 +22,7 @@ use kinfold_strict::groups::{
 use kinfold_strict::request::{
     Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
 };
-use kinfold_strict::storage::{StoredNode, StrictStoreReply};
+use kinfold_strict::storage::{StorageError, StorageResult, StoredNode, StrictStoreReply};
 
 use crate::effect::{
     Effect, ModuleResponse, RequestId, StoreError, StoreReply, StoreRequest, StoreResult,
@@ -304,12 +304,12 @@ impl StrictTables {
 
     /// Passes a store result to the Raft groups.
     pub fn on_stored(&mut self, io: &mut Io<'_>, job: u64, reply: StoreResult) {
-        let reply: Result<StrictStoreReply, String> = match reply {
+        let reply: StorageResult = match reply {
             Ok(reply) => Ok(StoreReply::into_payload(reply)),
             Err(corruption @ StoreError::Corrupt(_)) => {
                 Ok(StrictStoreReply::Unreadable(corruption.to_string()))
             }
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(StorageError::Failed(error.to_string())),
         };
         self.step(io, Event::StoreReply { job, reply });
     }

@@ -3,11 +3,14 @@
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 
 use super::context::{GroupContext, Job, PendingRequest};
+use super::features::{audit, expiry};
+use super::group::LocalGroups;
+use super::membership::row_repair;
 use super::messages::SnapshotMessage;
-use super::{MemberReply, RaftGroups, row_repair};
+use super::{MemberReply, RaftGroups};
 use crate::entry::Index;
 use crate::request::{Item, ItemAfterChange, Rejection, Response, Version};
-use crate::storage::StrictStoreReply;
+use crate::storage::{StorageError, StorageResult, StrictStoreReply};
 use crate::transactions::intent;
 
 impl Job {
@@ -25,12 +28,12 @@ impl Job {
     }
 
     /// Returns the reply to use when a job hits corrupt data other than item rows.
-    fn reply_for_corruption(&self, reason: String) -> Result<StrictStoreReply, String> {
+    fn reply_for_corruption(&self, reason: String) -> StorageResult {
         match self {
             // Treat corrupt log entries as compacted, so that the follower gets a snapshot.
             Job::FetchEntries { .. } => Ok(StrictStoreReply::Entries(Vec::new())),
             Job::ReadOutbox { .. } => Ok(StrictStoreReply::Unreadable(reason)),
-            _ => Err(reason),
+            _ => Err(StorageError::Corrupt(reason)),
         }
     }
 
@@ -62,11 +65,7 @@ fn items_in_reply(reply: &mut StrictStoreReply) -> Vec<&mut Item> {
 impl RaftGroups {
     /// Handles a store reply: raises item versions in forcibly reconfigured groups, diverts
     /// corruption to row repair, and dispatches the rest.
-    pub(super) fn on_store_reply(
-        &mut self,
-        job_id: u64,
-        mut reply: Result<StrictStoreReply, String>,
-    ) {
+    pub(super) fn on_store_reply(&mut self, job_id: u64, mut reply: StorageResult) {
         let Some(job) = self.ctx.jobs.remove(&job_id) else {
             return;
         };
@@ -88,7 +87,7 @@ impl RaftGroups {
     }
 
     /// Dispatches a store reply to the handler of its job.
-    fn on_job_done(&mut self, id: u64, job: Job, reply: Result<StrictStoreReply, String>) {
+    fn on_job_done(&mut self, id: u64, job: Job, reply: StorageResult) {
         match job {
             Job::Get { .. }
             | Job::Scan { .. }
@@ -135,10 +134,25 @@ impl RaftGroups {
                     group.on_dropped_table_scanned(ctx, id, (epoch, table, pending), reply);
                 });
             }
-            Job::CollectGarbage => self.on_garbage_collected(reply),
-            Job::FindExpired => self.on_expiries_read(reply),
-            Job::Scrub(partition) => self.on_scrubbed(partition, reply),
-            Job::Audit(partition, id) => self.on_audit_page_read((partition, id), reply),
+            Job::CollectGarbage => self.ctx.purges.on_garbage_collected(reply),
+            Job::FindExpired => {
+                let mut groups =
+                    LocalGroups { running: &mut self.groups, dormant: &mut self.dormant_groups };
+                expiry::on_expiries_read(&mut self.ctx, &mut groups, reply);
+            }
+            Job::Scrub(partition) => {
+                for key in self.scrub.on_scrubbed(partition, reply) {
+                    self.on_corruption(partition, Some(&key));
+                }
+            }
+            Job::Audit(partition, id) => {
+                if let (Some(group), Ok(StrictStoreReply::SnapshotPage(page))) =
+                    (self.groups.get_mut(&partition), reply)
+                {
+                    let comparison = group.audit_comparison.as_deref_mut();
+                    audit::accept_page(comparison, &group.core, self.ctx.me.node, id, *page);
+                }
+            }
             // These jobs are not store requests and complete through other events.
             Job::RunOperation { .. } | Job::InternalRequest(..) => {}
             Job::FetchEntries { group, from } => self.on_entries(group, from, reply),
@@ -152,12 +166,7 @@ impl RaftGroups {
 
     /// Passes log entries read from the store to Raft. After a failed read, the leader retries on
     /// its own.
-    fn on_entries(
-        &mut self,
-        group: Partition,
-        from: Index,
-        reply: Result<StrictStoreReply, String>,
-    ) {
+    fn on_entries(&mut self, group: Partition, from: Index, reply: StorageResult) {
         if let Ok(StrictStoreReply::Entries(entries)) = reply {
             self.with_group(group, |group, ctx| {
                 group.with_raft(ctx, |raft, now_ms, actions| {
@@ -183,7 +192,7 @@ impl RaftGroups {
             _ => return,
         };
         self.with_group(partition, |group, ctx| {
-            group.overlay.end_read(job_id);
+            group.core.overlay.end_read(job_id);
             group.on_unreadable(ctx, pending, reason);
             group.execute_actions(ctx);
         });
@@ -207,7 +216,7 @@ impl RaftGroups {
         self.ctx.reply(pending.sender, reply);
     }
 
-    pub(super) fn on_corruption(&mut self, partition: Partition, key: Option<&ItemKey>) {
+    fn on_corruption(&mut self, partition: Partition, key: Option<&ItemKey>) {
         self.with_group(partition, |group, ctx| {
             group.on_corruption(ctx, key);
             group.execute_actions(ctx);
@@ -215,7 +224,7 @@ impl RaftGroups {
     }
 
     /// Dispatches the store's reply for a client request.
-    fn on_client_read(&mut self, job_id: u64, job: Job, reply: Result<StrictStoreReply, String>) {
+    fn on_client_read(&mut self, job_id: u64, job: Job, reply: StorageResult) {
         match job {
             Job::Get { epoch, round, pending } => {
                 self.with_group(pending.request.partition, |group, ctx| {
@@ -241,7 +250,7 @@ impl RaftGroups {
             Job::StaleRead(pending) => {
                 let response = match reply {
                     Ok(reply) => Response::Item(intent::ignore_intent(reply.into_item().0)),
-                    Err(error) => Response::Rejected(Rejection::Storage(error)),
+                    Err(error) => Response::Rejected(error.into()),
                 };
                 self.ctx.respond(pending.sender, response);
             }
@@ -254,7 +263,7 @@ impl RaftGroups {
 fn on_page_read(
     ctx: &mut GroupContext,
     (group, to, rpc_id): (Partition, NodeId, u64),
-    reply: Result<StrictStoreReply, String>,
+    reply: StorageResult,
 ) {
     match reply {
         Ok(StrictStoreReply::SnapshotPage(page)) => {

@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use super::context::{GroupContext, Job};
-use super::router::RequestOrigin;
-use super::{Effect, RaftGroups};
+use crate::groups::context::{GroupContext, Job};
+use crate::groups::requests::router::RequestOrigin;
+use crate::groups::{Effect, RaftGroups};
 use crate::request::{Request, RequestKind, Response, StrictRequestId};
 use crate::transactions::coordinator::{Coordinator, CoordinatorAction, CoordinatorEnv, StepId};
 use crate::transactions::{TransactionAttempt, TransactionRecord};
 
 /// The running transaction coordinators of a node, by id.
 #[derive(Debug, Default)]
-pub(super) struct Coordinators {
+pub(crate) struct Coordinators {
     running: BTreeMap<u64, RunningCoordinator>,
     last_id: u64,
     /// The ids of the coordinators that are recovering abandoned transactions, by transaction.
@@ -42,20 +42,14 @@ impl Coordinators {
     }
 }
 
-impl GroupContext {
-    fn coordinator_env(&mut self) -> CoordinatorEnv<'_> {
-        CoordinatorEnv { now_ms: self.now.monotonic_ms, time_us: self.time_us, rng: &mut *self.rng }
-    }
-}
-
 impl RaftGroups {
     /// Starts a coordinator for a client's transaction.
-    pub(super) fn start_transaction(&mut self, client: u64, request: Request, timeout_ms: u64) {
+    pub(crate) fn start_transaction(&mut self, client: u64, request: Request, timeout_ms: u64) {
         let RequestKind::Transact(transaction) = request.kind else {
             return;
         };
         let mut actions = Vec::new();
-        let mut env = self.ctx.coordinator_env();
+        let mut env = coordinator_env(&mut self.ctx);
         let attempt = &request.attempt;
         let coordinator =
             Coordinator::begin(*transaction, attempt, timeout_ms, &mut env, &mut actions);
@@ -75,7 +69,7 @@ impl RaftGroups {
         }
         let mut actions = Vec::new();
         let coordinator =
-            Coordinator::recover(txn, decision, &mut self.ctx.coordinator_env(), &mut actions);
+            Coordinator::recover(txn, decision, &mut coordinator_env(&mut self.ctx), &mut actions);
         let coordinator_id = self.coordinators.insert(RunningCoordinator {
             coordinator,
             client: None,
@@ -124,7 +118,7 @@ impl RaftGroups {
     ) {
         let mut actions = Vec::new();
         if let Some(running) = self.coordinators.running.get_mut(&coordinator_id) {
-            let mut env = self.ctx.coordinator_env();
+            let mut env = coordinator_env(&mut self.ctx);
             let coordinator = &mut running.coordinator;
             coordinator.on_response(step_id, response, &mut env, &mut actions);
             self.execute_coordinator_actions(coordinator_id, actions);
@@ -132,11 +126,11 @@ impl RaftGroups {
     }
 
     /// Runs the timers of all coordinators.
-    pub(super) fn tick_coordinators(&mut self) {
+    pub(crate) fn tick_coordinators(&mut self) {
         let mut due = Vec::new();
         for (coordinator_id, running) in &mut self.coordinators.running {
             let mut actions = Vec::new();
-            let mut env = self.ctx.coordinator_env();
+            let mut env = coordinator_env(&mut self.ctx);
             running.coordinator.tick(&mut env, &mut actions);
             if !actions.is_empty() || running.coordinator.is_finished() {
                 due.push((*coordinator_id, actions));
@@ -149,7 +143,7 @@ impl RaftGroups {
 
     /// Sends queued internal requests and delivers their responses. Returns false if the queues
     /// were empty.
-    pub(super) fn process_internal_requests(&mut self) -> bool {
+    pub(crate) fn process_internal_requests(&mut self) -> bool {
         let ctx = &mut self.ctx;
         if ctx.internal_requests.is_empty()
             && ctx.internal_responses.is_empty()
@@ -184,4 +178,8 @@ impl RaftGroups {
         }
         true
     }
+}
+
+fn coordinator_env(ctx: &mut GroupContext) -> CoordinatorEnv<'_> {
+    CoordinatorEnv { now_ms: ctx.now.monotonic_ms, time_us: ctx.time_us, rng: &mut *ctx.rng }
 }

@@ -13,12 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{ItemKey, Partition};
 
-use super::context::{GroupContext, Job, PendingRequest};
-use super::group::{RaftGroup, send_responses};
-use super::requests::{generate_request_id, reject};
-use super::response_queue::{PendingResponse, ReadRound};
 use crate::entry::Index;
 use crate::evaluate::Evaluation;
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::group::RaftGroup;
+use crate::groups::requests::response_queue::{PendingResponse, ReadRound};
+use crate::groups::requests::{generate_request_id, reject};
 use crate::request::{
     Item, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind, Response,
     StrictRequestId, Version,
@@ -38,7 +38,7 @@ const MAX_TRACKED_COORDINATORS: usize = 4_096;
 
 /// A leader's volatile state about write intents and their coordinators.
 #[derive(Debug, Default)]
-pub(super) struct IntentTracker {
+pub(crate) struct IntentTracker {
     /// The intents that block requests or are overdue, by item.
     blocking: BTreeMap<ItemKey, BlockingIntent>,
     /// The time of the last coordinator heartbeat, for each transaction whose record is in this
@@ -76,7 +76,7 @@ struct PendingScan {
 /// The purpose of a request that one Raft group sent to another, with the state needed to handle
 /// the response.
 #[derive(Debug)]
-pub(super) enum InternalRequest {
+pub(crate) enum InternalRequest {
     /// A transaction status query for a read that encountered an intent at `group_version`.
     StatusForRead {
         epoch: u64,
@@ -166,7 +166,7 @@ fn status_request(txn: &TransactionAttempt, requester: StatusRequester) -> Reque
 impl RaftGroup {
     /// Returns true if the request is a blocked writer's status query, and the transaction's
     /// coordinator has timed out.
-    pub(super) fn coordinator_timed_out(&mut self, ctx: &GroupContext, kind: &RequestKind) -> bool {
+    pub(crate) fn coordinator_timed_out(&mut self, ctx: &GroupContext, kind: &RequestKind) -> bool {
         match kind {
             RequestKind::TransactionStep(step) => match &**step {
                 TransactionStep::QueryStatus { txn, requester } => {
@@ -179,14 +179,14 @@ impl RaftGroup {
     }
 
     /// Serves a read of an item with a write intent, by querying the transaction's status.
-    pub(super) fn read_through_intent(
+    pub(crate) fn read_through_intent(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,
         round: Option<ReadRound>,
         intent: WriteIntent,
     ) {
-        let group_version = self.overlay.version(self.commit_index);
+        let group_version = self.core.overlay.version(self.core.commit_index);
         let is_expiry_sweep = (pending.sender.node, pending.sender.rpc_id) == (ctx.me.node, 0);
         if is_expiry_sweep {
             // The expiry sweep found an overdue intent, so resolve it.
@@ -203,18 +203,18 @@ impl RaftGroup {
         let query = status_request(&intent.txn, StatusRequester::Reader);
         let timeout_ms = pending.deadline_ms.saturating_sub(ctx.now_ms());
         let internal = InternalRequest::StatusForRead {
-            epoch: self.epoch,
+            epoch: self.core.epoch,
             round,
             pending,
             intent: Box::new(intent),
             group_version,
         };
-        ctx.send_internal_request(Job::InternalRequest(self.id, internal), query, timeout_ms);
+        ctx.send_internal_request(Job::InternalRequest(self.core.id, internal), query, timeout_ms);
     }
 
     /// Handles a step that evaluation requires before the request can proceed. Returns the request
     /// if it can be evaluated again now, and `None` if it was queued or is finished.
-    pub(super) fn handle_prerequisite(
+    pub(crate) fn handle_prerequisite(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,
@@ -224,22 +224,22 @@ impl RaftGroup {
             // The item expired and a transaction is rewriting it. Retry the read later to see the
             // result.
             Evaluation::BlockedByIntent(_) if pending.request.kind.is_read() => {
-                self.park(ctx, pending)
+                self.core.park(ctx, pending)
             }
             Evaluation::BlockedByIntent(intent) => {
                 let key = pending.request.key.clone();
                 self.wait_for_intent(ctx, &key, intent.txn, Some(pending));
             }
             Evaluation::UnresolvedIntents(decision) => {
-                let txn = decision.attempt(&pending.request.key, self.id);
+                let txn = decision.attempt(&pending.request.key, self.core.id);
                 ctx.abandoned_transactions.extend(txn.map(|txn| (txn, *decision)));
             }
             Evaluation::NeedsDedupExpiry { until_us } => {
-                self.propose_dedup_expiry(ctx.now_ms(), until_us);
-                if self.proposed_dedup_horizon_us >= until_us {
+                self.core.propose_dedup_expiry(ctx.now_ms(), until_us);
+                if self.core.proposed_dedup_horizon_us >= until_us {
                     return Some(pending);
                 }
-                self.park(ctx, pending);
+                self.core.park(ctx, pending);
             }
             _ => return Some(pending),
         }
@@ -255,7 +255,7 @@ impl RaftGroup {
         pending: Option<PendingRequest>,
     ) {
         if let Some(pending) = &pending {
-            ctx.deadlines.insert((pending.deadline_ms, self.id));
+            ctx.deadlines.insert((pending.deadline_ms, self.core.id));
         }
         if let Some(blocking) = self.intents.blocking.get_mut(key) {
             if blocking.txn != txn {
@@ -277,7 +277,7 @@ impl RaftGroup {
         txn: TransactionAttempt,
     ) {
         let internal =
-            Job::InternalRequest(self.id, InternalRequest::StatusForCleanup { key, txn });
+            Job::InternalRequest(self.core.id, InternalRequest::StatusForCleanup { key, txn });
         ctx.send_internal_request(
             internal,
             status_request(&txn, StatusRequester::BlockedWriter),
@@ -287,7 +287,7 @@ impl RaftGroup {
 
     /// Polls the status of intents that are still blocking, and rejects blocked requests whose
     /// deadline has passed.
-    pub(super) fn tick_intents(&mut self, ctx: &mut GroupContext) {
+    pub(crate) fn tick_intents(&mut self, ctx: &mut GroupContext) {
         let now_ms = ctx.now_ms();
         let mut due = Vec::new();
         for (key, blocking) in &mut self.intents.blocking {
@@ -311,7 +311,7 @@ impl RaftGroup {
         response: Response,
     ) {
         match internal {
-            InternalRequest::StatusForRead { epoch, pending, .. } if epoch != self.epoch => {
+            InternalRequest::StatusForRead { epoch, pending, .. } if epoch != self.core.epoch => {
                 self.dispatch_request(ctx, pending)
             }
             InternalRequest::StatusForRead { round, pending, intent, group_version, .. } => {
@@ -329,9 +329,10 @@ impl RaftGroup {
             InternalRequest::StatusForCleanup { key, txn } => {
                 self.on_blocking_intent_status(ctx, key, txn, &response)
             }
-            InternalRequest::DeliverOutbox { epoch, .. } if epoch != self.epoch => {}
+            InternalRequest::DeliverOutbox { epoch, .. } if epoch != self.core.epoch => {}
             InternalRequest::DeliverOutbox { to, .. } => {
-                self.on_outbox_response(ctx, to, &response)
+                self.outbox.on_response(to, &response);
+                self.finish_outbox_page(ctx);
             }
             InternalRequest::ResolveIntent { key } => {
                 // Retry the blocked requests. Any that encounters another intent waits again.
@@ -360,7 +361,7 @@ impl RaftGroup {
         };
         let request_id = generate_request_id(ctx);
         let request = Request {
-            partition: self.id,
+            partition: self.core.id,
             key: key.clone(),
             kind: RequestKind::TransactionStep(Box::new(TransactionStep::ResolveIntent {
                 txn,
@@ -371,14 +372,14 @@ impl RaftGroup {
                 ..status_request(&txn, StatusRequester::BlockedWriter).attempt
             },
         };
-        let internal = Job::InternalRequest(self.id, InternalRequest::ResolveIntent { key });
+        let internal = Job::InternalRequest(self.core.id, InternalRequest::ResolveIntent { key });
         ctx.send_internal_request(internal, request, INTENT_REQUEST_TIMEOUT_MS);
     }
 
     /// Completes a scan whose page may contain write intents. The transactions in `committed`
     /// committed before the page was read. Any other transaction is queried: if it is undecided, it
     /// was also undecided during the read; if it has committed, the scan is repeated.
-    pub(super) fn resolve_scan_intents(
+    pub(crate) fn resolve_scan_intents(
         &mut self,
         ctx: &mut GroupContext,
         pending: PendingRequest,
@@ -409,7 +410,7 @@ impl RaftGroup {
         for txn in undecided.into_values() {
             let internal = InternalRequest::StatusForScan { scan_id, txn };
             ctx.send_internal_request(
-                Job::InternalRequest(self.id, internal),
+                Job::InternalRequest(self.core.id, internal),
                 status_request(&txn, StatusRequester::Reader),
                 timeout_ms,
             );
@@ -473,8 +474,6 @@ impl RaftGroup {
             response: Response::ScanPage(page),
             is_logged: false,
         };
-        let mut released = Vec::new();
-        self.responses.add(pending_scan.required_index, pending_scan.round, ready, &mut released);
-        send_responses(ctx, released);
+        self.core.respond_after(ctx, pending_scan.required_index, pending_scan.round, ready);
     }
 }

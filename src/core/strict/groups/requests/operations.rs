@@ -10,11 +10,11 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use kinfold_causality::id::ItemKey;
 
-use super::context::{GroupContext, Job, PendingRequest};
-use super::group::RaftGroup;
-use super::{Effect, RaftGroups};
 use crate::entry::DedupRecord;
 use crate::evaluate::{OperationResult, OperationRun};
+use crate::groups::RaftGroups;
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::group::RaftGroup;
 use crate::request::Item;
 
 /// An operation for the runtime to run in a data type module.
@@ -31,7 +31,7 @@ pub struct OperationCall {
 
 /// A request together with the stored state needed to evaluate it.
 #[derive(Debug)]
-pub(super) struct LoadedRequest {
+pub(crate) struct LoadedRequest {
     pub pending: PendingRequest,
     /// The item as read from the store.
     pub stored_item: Option<Item>,
@@ -68,11 +68,11 @@ impl RaftGroup {
         let call = OperationCall {
             operation: operation.clone(),
             state: item.map(|item| item.state.as_ref().unwrap_or(&item.value).clone()),
-            event: (self.next_version().0, ctx.time_us),
+            event: (self.core.next_version().0, ctx.time_us),
             key: key.clone(),
         };
         self.operation_queues.insert(key, VecDeque::new());
-        let (epoch, base_version) = (self.epoch, item.map(|item| item.version));
+        let (epoch, base_version) = (self.core.epoch, item.map(|item| item.version));
         ctx.call_module(call, Job::RunOperation { epoch, base_version, loaded: Box::new(loaded) });
     }
 
@@ -86,9 +86,9 @@ impl RaftGroup {
     ) {
         let key = loaded.pending.request.key.clone();
         let mut waiting = self.operation_queues.remove(&key).unwrap_or_default();
-        if epoch != self.epoch {
+        if epoch != self.core.epoch {
             for loaded in std::iter::once(loaded).chain(waiting) {
-                self.overlay.end_read(loaded.read_job);
+                self.core.overlay.end_read(loaded.read_job);
                 self.dispatch_request(ctx, loaded.pending);
             }
             return self.execute_actions(ctx);
@@ -96,7 +96,7 @@ impl RaftGroup {
         if loaded.pending.deadline_ms > ctx.now_ms() {
             self.evaluate_request(ctx, loaded, Some(module_run));
         } else {
-            self.overlay.end_read(loaded.read_job);
+            self.core.overlay.end_read(loaded.read_job);
         }
         while !self.operation_queues.contains_key(&key)
             && let Some(next) = waiting.pop_front()
@@ -113,7 +113,7 @@ impl RaftGroup {
 
 impl RaftGroups {
     /// Passes the result of a module call to the group that requested it.
-    pub(super) fn on_operation_finished(&mut self, job: u64, result: OperationResult) {
+    pub(crate) fn on_operation_finished(&mut self, job: u64, result: OperationResult) {
         if let Some(Job::RunOperation { epoch, base_version, loaded }) = self.ctx.jobs.remove(&job)
         {
             let partition = loaded.pending.request.partition;
@@ -122,14 +122,5 @@ impl RaftGroups {
                 group.on_operation_result(ctx, epoch, *loaded, &module_run);
             });
         }
-    }
-}
-
-impl GroupContext {
-    /// Emits the effect that runs an operation in the table's module.
-    fn call_module(&mut self, call: OperationCall, job: Job) {
-        let job = self.register_job(job);
-        let call = Box::new(call);
-        self.effects.push(Effect::RunOperation { job, run: call });
     }
 }

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use kinfold_causality::id::{NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
-use super::RaftGroups;
 use super::bootstrap::{BootstrapMessage, OutgoingMessages};
-use super::group::RaftGroup;
 use crate::entry::{Command, Index, Member, Membership, Term};
+use crate::groups::RaftGroups;
+use crate::groups::group::RaftGroup;
 use crate::storage::StoredGroup;
 use crate::well_formed::{MAX_MEMBERS, in_range};
 
@@ -52,7 +52,7 @@ pub struct UnderReplicated {
 
 /// The state of the running status check, and the result of the last one.
 #[derive(Debug, Default)]
-pub(super) struct StatusChecks {
+pub(crate) struct StatusChecks {
     /// The id of the most recently started status check.
     last_started: u64,
     last_finished: u64,
@@ -64,17 +64,17 @@ pub(super) struct StatusChecks {
 
 impl ReplicaReport {
     /// Returns true if the log position and the membership are within bounds.
-    pub(super) fn is_well_formed(&self) -> bool {
+    pub(crate) fn is_well_formed(&self) -> bool {
         let lists = [&self.voters, &self.outgoing_voters, &self.witnesses];
         in_range(&[self.last_log.0, self.last_log.1])
             && lists.iter().all(|list| list.len() <= MAX_MEMBERS)
     }
 
     fn from_group(group: &RaftGroup) -> Self {
-        let (index, term) = group.raft.last_log();
-        let members = group.raft.members();
+        let (index, term) = group.core.raft.last_log();
+        let members = group.core.raft.members();
         ReplicaReport {
-            group: group.id,
+            group: group.core.id,
             last_log: (term, index),
             voters: members.voters.clone(),
             outgoing_voters: members.outgoing_voters.clone(),
@@ -228,7 +228,7 @@ impl RaftGroups {
     /// Returns a report for each local replica, sorted by partition.
     pub(super) fn replica_reports(&self) -> Vec<ReplicaReport> {
         let groups = self.groups.values();
-        let running = groups.filter(|group| !group.is_leaving && !group.raft.is_removed());
+        let running = groups.filter(|group| !group.is_leaving && !group.core.raft.is_removed());
         let dormant = self.dormant_groups.values().map(ReplicaReport::from_stored);
         // Cloned replicas report no voters, so that they never form a quorum.
         let cloned = self.cloned_groups.values().map(|stored| ReplicaReport {
@@ -243,7 +243,7 @@ impl RaftGroups {
     }
 
     /// Requests replica reports from all live peers, unless a status check is already running.
-    pub(super) fn start_status_check(&mut self) {
+    pub(crate) fn start_status_check(&mut self) {
         if self.status_checks.last_started > self.status_checks.last_finished {
             return;
         }
@@ -289,7 +289,7 @@ impl RaftGroups {
     }
 
     /// Completes the status check once all live peers have responded or the deadline has passed.
-    pub(super) fn try_finish_status_check(&mut self) {
+    pub(crate) fn try_finish_status_check(&mut self) {
         let checks = &mut self.status_checks;
         let down = &self.ctx.down_nodes;
         let has_timed_out = self.ctx.now.monotonic_ms >= checks.deadline_ms;
@@ -312,7 +312,7 @@ impl RaftGroups {
         self.status_checks.last_finished = self.status_checks.last_started;
     }
 
-    /// Returns the id of the status check that [`Event::CheckStatus`](super::Event::CheckStatus)
+    /// Returns the id of the status check that [`Event::CheckStatus`](crate::groups::Event::CheckStatus)
     /// started or joined.
     pub fn last_status_check(&self) -> u64 {
         self.status_checks.last_started
@@ -334,21 +334,21 @@ impl RaftGroups {
             if member.node == me.node {
                 *member == me
             } else {
-                !down.contains(&member.node) && self.has_current_store_id(member)
+                !down.contains(&member.node) && self.layout.has_current_store_id(member)
             }
         };
         let is_stuck = |group: &RaftGroup| {
-            let members = group.raft.members();
+            let members = group.core.raft.members();
             let is_recent =
                 |timed_out_ms: u64| self.ctx.now_ms() < timed_out_ms + LEADERLESS_WINDOW_MS;
-            let had_request_timeout =
-                group.last_leaderless_ms.is_some_and(is_recent) && group.raft.leader().is_none();
+            let had_request_timeout = group.last_leaderless_ms.is_some_and(is_recent)
+                && group.core.raft.leader().is_none();
             had_request_timeout || !is_quorum(&members.voters, &members.outgoing_voters, is_up)
         };
         let running = self.groups.values();
         let running = running.filter(|group| {
-            let is_member = !group.is_leaving && !group.raft.is_removed();
-            is_member && !group.raft.members().voters.is_empty()
+            let is_member = !group.is_leaving && !group.core.raft.is_removed();
+            is_member && !group.core.raft.members().voters.is_empty()
         });
         let dormant = self.dormant_groups.values().map(newest_members);
         let dormant = dormant.filter(|members| !members.voters.is_empty());

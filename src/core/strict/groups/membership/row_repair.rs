@@ -17,14 +17,14 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
-use super::MemberReply;
-use super::context::{GroupContext, Job, PendingCommit, PendingRequest, RequestSender};
-use super::group::RaftGroup;
-use super::messages::SnapshotMessage;
-use super::requests::reject;
 use crate::entry::{Change, Command, Index};
+use crate::groups::MemberReply;
+use crate::groups::context::{GroupContext, Job, PendingCommit, PendingRequest, RequestSender};
+use crate::groups::group::RaftGroup;
+use crate::groups::messages::SnapshotMessage;
+use crate::groups::requests::reject;
 use crate::request::{Item, Rejection, RequestKind};
-use crate::storage::{SnapshotUpdate, StrictStoreReply, StrictStoreRequest};
+use crate::storage::{SnapshotUpdate, StorageResult, StrictStoreReply, StrictStoreRequest};
 
 /// How long a member waits for a row before trying another replica, in milliseconds.
 const FETCH_TIMEOUT_MS: u64 = 1_000;
@@ -44,7 +44,7 @@ const RESCAN_COOLDOWN_MS: u64 = 2_000;
 
 /// A replica's response to a request for one row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum FetchedRow {
+pub(crate) enum FetchedRow {
     /// The replica cannot read the row, or is behind the requester.
     Unavailable,
     Absent,
@@ -62,7 +62,7 @@ enum RepairStep {
 
 /// The corrupt rows of one replica, and the state of their repair.
 #[derive(Debug)]
-pub(super) struct RowRepair {
+pub(crate) struct RowRepair {
     corrupt_keys: BTreeSet<ItemKey>,
     /// The key after which the corruption scan continues. The outer `None` means that the scan is
     /// complete.
@@ -224,14 +224,14 @@ impl RaftGroup {
             // Transfer leadership to a replica that can read the row. The corrupt file is replaced
             // when this node restarts.
             self.last_corruption_transfer_ms = Some(now_ms);
-            self.raft.transfer_leadership(now_ms, None, &mut self.actions);
+            self.core.raft.transfer_leadership(now_ms, None, &mut self.core.actions);
         }
     }
 
     /// Runs the next step of the row repair if it is due.
     pub fn advance_row_repair(&mut self, ctx: &mut GroupContext) {
         let now_ms = ctx.now_ms();
-        let is_store_failing = self.is_store_failing();
+        let is_store_failing = self.commits.is_store_failing();
         let fetch_attempts = self.row_repair.as_ref().map_or(0, |repair| repair.fetch_attempts);
         let source = self.choose_source_replica(ctx, fetch_attempts);
         let Some(repair) = &mut self.row_repair else {
@@ -249,14 +249,14 @@ impl RaftGroup {
             }
         }
         let rpc_id = (ctx.rng)();
-        let group = self.id;
+        let group = self.core.id;
         match (repair.corrupt_keys.first().cloned(), repair.scan_cursor.clone(), source) {
             _ if is_store_failing => repair.pause(ctx, FETCH_TIMEOUT_MS),
             (Some(key), _, Some(source)) => {
                 repair.fetch_attempts += 1;
                 repair.step = RepairStep::Fetching(rpc_id, key.clone());
                 repair.due_ms = now_ms + FETCH_TIMEOUT_MS;
-                let applied = self.commit_index;
+                let applied = self.core.commit_index;
                 let request = SnapshotMessage::RowRequest { rpc_id, key, applied };
                 ctx.message(source, group, request);
             }
@@ -275,12 +275,7 @@ impl RaftGroup {
     }
 
     /// Handles a batch of results from the corruption scan.
-    pub fn on_corruption_scan(
-        &mut self,
-        ctx: &mut GroupContext,
-        step: u64,
-        reply: Result<StrictStoreReply, String>,
-    ) {
+    pub fn on_corruption_scan(&mut self, ctx: &mut GroupContext, step: u64, reply: StorageResult) {
         let repair = self.row_repair.as_mut();
         let Some(repair) = repair.filter(|repair| repair.step == RepairStep::Scanning(step)) else {
             return;
@@ -322,12 +317,12 @@ impl RaftGroup {
         let step = (ctx.rng)();
         repair.step = RepairStep::Writing(step, key);
         self.flush_commit(ctx);
-        let mut batch = PendingCommit::new(self.id);
+        let mut batch = PendingCommit::new(self.core.id);
         batch.commit.snapshot_update = Some(Box::new(update));
         batch.commit.can_defer_sync = false;
         ctx.submit_to_store(
             StrictStoreRequest::Commit(batch.commit),
-            Job::WriteRepairedRow(self.id, step),
+            Job::WriteRepairedRow(self.core.id, step),
         );
     }
 
@@ -363,12 +358,12 @@ impl RaftGroup {
         applied: Index,
     ) {
         let is_recent_enough =
-            self.store_applied.0 >= applied || is_planted(PlantedBug::RepairedWithStaleRow);
+            self.core.store_applied.0 >= applied || is_planted(PlantedBug::RepairedWithStaleRow);
         if self.snapshot.is_some() || !is_recent_enough {
             let row = FetchedRow::Unavailable;
-            return ctx.message(from, self.id, SnapshotMessage::RowResponse { rpc_id, row });
+            return ctx.message(from, self.core.id, SnapshotMessage::RowResponse { rpc_id, row });
         }
-        let group = self.id;
+        let group = self.core.id;
         let read = StrictStoreRequest::Read { group, key: key.clone(), request_id: None };
         let to = RequestSender { node: from, rpc_id };
         ctx.submit_to_store(read, Job::ReadRowForPeer { group, key, to });
@@ -395,7 +390,7 @@ impl RaftGroup {
 
 /// Sends the result of a row read to the repairing replica. `reply` is `None` if the result is
 /// unusable.
-pub(super) fn on_row_read(
+pub(crate) fn on_row_read(
     ctx: &mut GroupContext,
     group: Partition,
     to: RequestSender,

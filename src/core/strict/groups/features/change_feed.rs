@@ -1,0 +1,150 @@
+//! The change feed of a Raft group.
+//!
+//! A group starts tracking a table's changes when the first reader requests them. Every member
+//! stores the change records together with the writes, so a cursor is valid on any replica. Changes
+//! are ordered by group version.
+//!
+//! Guarantees: a reader gets each item in its latest committed state, never an older state after a
+//! newer one, and misses no change after its cursor. ReadIndex is not needed: a deposed leader
+//! knows fewer changes, but only committed ones.
+
+use kinfold_causality::id::TableId;
+
+use crate::entry::{Change, Command};
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::group_core::GroupCore;
+use crate::groups::requests::reject;
+use crate::groups::requests::response_queue::PendingResponse;
+use crate::request::{
+    ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, ItemAfterChange, Rejection,
+    RequestKind, Response, Version, size_bytes,
+};
+use crate::storage::StrictStoreRequest;
+use crate::transactions::intent::is_intent;
+
+/// Handles a change feed request.
+pub(crate) fn read_changes(core: &mut GroupCore, ctx: &mut GroupContext, pending: PendingRequest) {
+    let RequestKind::ReadChanges(query) = &pending.request.kind else {
+        return;
+    };
+    let table = pending.request.key.table();
+    if !core.state.tracked_tables.contains_key(&table) {
+        return start_tracking_changes(core, ctx, pending, table);
+    }
+    let current_version = core.overlay.version(core.commit_index);
+    let after = match query.start {
+        ChangeQueryStart::Oldest => None,
+        ChangeQueryStart::After(cursor) if cursor < current_version => Some(cursor),
+        ChangeQueryStart::After(cursor) => {
+            return ctx.respond(pending.sender, empty_response(cursor));
+        }
+        ChangeQueryStart::Now => {
+            return ctx.respond(pending.sender, empty_response(current_version));
+        }
+    };
+    let read = StrictStoreRequest::ReadChanges {
+        group: core.id,
+        table,
+        after,
+        limit: query.limit,
+        max_bytes: query.max_bytes,
+    };
+    let epoch = core.epoch;
+    core.submit_read(ctx, read, Job::ReadChanges { epoch, pending });
+}
+
+/// Proposes to track a table's changes, and responds with a cursor at that entry.
+fn start_tracking_changes(
+    core: &mut GroupCore,
+    ctx: &mut GroupContext,
+    pending: PendingRequest,
+    table: TableId,
+) {
+    if let RequestKind::ReadChanges(query) = &pending.request.kind
+        && let ChangeQueryStart::After(_) = query.start
+    {
+        return reject(ctx, &pending, Rejection::CursorExpired);
+    }
+    let command = Command::TrackChanges(table);
+    let Some(index) = core.propose(ctx.now_ms(), command) else {
+        return core.park(ctx, pending);
+    };
+    let ready = PendingResponse {
+        sender: pending.sender,
+        response: empty_response(core.overlay.version(index)),
+        is_logged: false,
+    };
+    core.respond_after(ctx, index, 0, ready);
+}
+
+/// Extends a batch from the store with committed changes that the store may not have applied
+/// yet.
+pub(super) fn merge_overlay_changes(
+    core: &GroupCore,
+    table: TableId,
+    query: &ChangeQuery,
+    stored: ChangeBatch,
+) -> ChangeBatch {
+    let mut batch = stored;
+    // An item that has changed again is reported only at its latest change.
+    let is_latest = |change: &ChangedItem| {
+        let newest = core.overlay.last_change_version(&change.key, core.commit_index);
+        newest.is_none_or(|newest| newest <= change.version)
+    };
+    // Skip write intents. Resolving an intent produces another change record.
+    let has_no_intent = |change: &ChangedItem| match &change.new_state {
+        ItemAfterChange::Item(item) => !is_intent(item),
+        ItemAfterChange::Deleted | ItemAfterChange::Expired => true,
+    };
+    batch.changes.retain(|change| is_latest(change) && has_no_intent(change));
+    if !batch.is_caught_up {
+        return batch;
+    }
+    let mut bytes: usize = batch.changes.iter().map(ChangedItem::size_bytes).sum();
+    for (version, write) in core.overlay.writes_after(batch.cursor) {
+        let newest = core.overlay.last_change_version(&write.key, core.commit_index);
+        let new_state = core.overlay.item(&write.key, core.commit_index);
+        let Some((_, new_state)) = new_state.filter(|_| newest == Some(version)) else {
+            continue;
+        };
+        let has_intent = new_state.as_ref().is_some_and(is_intent);
+        if write.key.table() != table || write.change == Change::Keep || has_intent {
+            continue;
+        }
+        let is_full =
+            batch.changes.len() >= query.limit as usize || bytes >= query.max_bytes as usize;
+        if is_full && !batch.changes.is_empty() {
+            batch.is_caught_up = false;
+            return batch;
+        }
+        let change = ChangedItem {
+            key: write.key.clone(),
+            version,
+            changed_at_us: write.written_at_us,
+            new_state: match (new_state, &write.change) {
+                (Some(item), _) => ItemAfterChange::Item(Box::new(item)),
+                (None, Change::Expire) => ItemAfterChange::Expired,
+                (None, _) => ItemAfterChange::Deleted,
+            },
+        };
+        bytes += change.size_bytes();
+        batch.cursor = change.version;
+        batch.changes.push(change);
+    }
+    batch.cursor = batch.cursor.max(core.overlay.version(core.commit_index));
+    batch
+}
+
+fn empty_response(cursor: Version) -> Response {
+    Response::Changes(ChangeBatch::empty_at(cursor))
+}
+
+impl ChangedItem {
+    /// Returns the approximate size of the change in bytes.
+    pub fn size_bytes(&self) -> usize {
+        match &self.new_state {
+            ItemAfterChange::Item(item) => size_bytes(&self.key, item),
+            ItemAfterChange::Deleted | ItemAfterChange::Expired => 100 + self.key.as_bytes().len(),
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Maintenance of table histories and secondary indexes on a group's leader.
+//!
+//! Nodes learn table definitions through gossip, at different times. A group therefore records the
+//! definition in its log and follows that, so a leader with a stale catalog omits no rows. Each
+//! forwarded request carries the sender's definitions, and the leader logs any newer one before
+//! evaluating the request.
+
+use std::sync::Arc;
+
+use kinfold_causality::id::{ItemKey, TableId};
+
+use crate::derived::history::row_version;
+use crate::derived::rows::{DerivedRows, SourceWrite};
+use crate::derived::{ActiveDerivation, ActiveDerivations, IndexTask, KeyPrefix};
+use crate::entry::{Command, Write};
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::features::drop_table::GroupPurge;
+use crate::groups::group_core::GroupCore;
+use crate::groups::requests::reject;
+use crate::request::{
+    ChangeBatch, ChangeQueryStart, ChangedItem, Item, ItemAfterChange, RangeScan, RangeScanPage,
+    Rejection, Request, RequestKind, Response, ScanProjection, StrictRequestId, Version,
+};
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
+
+/// The size limit of the derived rows of a single-group transaction, whose log entry must fit into
+/// a network frame.
+const MAX_DERIVED_ROW_BYTES: usize = 8 << 20;
+
+/// The history and index definitions that a leader has proposed.
+#[derive(Debug, Default)]
+pub(crate) struct PendingDerivations {
+    /// The derivations that this leader has proposed. They override those in the group's state.
+    proposed: ActiveDerivations,
+}
+
+impl PendingDerivations {
+    /// Returns the derivation that applies to the next write of a table, if it has one.
+    pub fn derivation<'a>(
+        &'a self,
+        core: &'a GroupCore,
+        table: TableId,
+    ) -> Option<&'a Arc<ActiveDerivation>> {
+        let proposed = self.proposed.get(&table);
+        proposed.or_else(|| core.state.derivations.get(&table))
+    }
+
+    /// Proposes this node's derivation of a table if it is newer than the group's. Returns false if
+    /// the proposal is rejected because of backpressure.
+    pub(crate) fn sync(
+        &mut self,
+        core: &mut GroupCore,
+        purge: &GroupPurge,
+        ctx: &GroupContext,
+        table: TableId,
+    ) -> bool {
+        let Some(latest) = ctx.known_derivations.get(&table) else {
+            return true;
+        };
+        let current = self.derivation(core, table).map(Arc::as_ref);
+        let is_up_to_date =
+            current.is_some_and(|current| current.derivation.revision >= latest.revision);
+        if is_up_to_date || purge.is_dropped(core, table) {
+            return true;
+        }
+        let active = ActiveDerivation::replacing(current, latest.clone());
+        self.propose_derivation(core, ctx, active)
+    }
+
+    fn propose_derivation(
+        &mut self,
+        core: &mut GroupCore,
+        ctx: &GroupContext,
+        active: ActiveDerivation,
+    ) -> bool {
+        let (table, active) = (active.derivation.table, Arc::new(active));
+        let command = Command::SetDerivation(active.clone());
+        if core.propose(ctx.now_ms(), command).is_none() {
+            return false;
+        }
+        self.proposed.insert(table, active);
+        true
+    }
+
+    /// Computes the history, index and outbox rows for the next write. `before` is the item's
+    /// current row.
+    pub(crate) fn rows(
+        &self,
+        core: &GroupCore,
+        purge: &GroupPurge,
+        ctx: &GroupContext,
+        kind: &RequestKind,
+        write: &Write,
+        before: Option<&Item>,
+    ) -> Result<Vec<Arc<Write>>, Rejection> {
+        let active = self.derivation(core, write.key.table());
+        if active.is_none() && !matches!(kind, RequestKind::IndexTask(_)) {
+            return Ok(Vec::new());
+        }
+        let version = core.next_version();
+        let mut rows = DerivedRows::new(Version(version.0 + 1), ctx.time_us);
+        let task = match kind {
+            RequestKind::IndexTask(task) => Some(&**task),
+            _ => None,
+        };
+        match (task, active) {
+            (Some(IndexTask::DeliverOutbox { records, .. }), _) => {
+                rows.apply_outbox_records(before, records, |entry| {
+                    !purge.is_dropped(core, entry.table())
+                });
+            }
+            (Some(IndexTask::RepairEntry { index, stale_entry }), Some(active)) => {
+                if let Some(index) = active.derivation.index(*index) {
+                    rows.repair_entry(index, &write.key, before, stale_entry.as_ref());
+                }
+            }
+            (_, Some(active)) => {
+                let source = SourceWrite { write, version, before, transaction: None };
+                rows.derive(&active.derivation, source)?;
+            }
+            (_, None) => {}
+        }
+        Ok(rows.writes)
+    }
+
+    /// Computes the derived rows for a single-group transaction. Returns `None` if a write is
+    /// rejected or the rows are too large for one entry; the transaction then falls back to write
+    /// intents.
+    pub(super) fn transaction_rows(
+        &self,
+        core: &GroupCore,
+        ctx: &GroupContext,
+        transaction: StrictRequestId,
+        writes: &[Arc<Write>],
+        previous_items: &[Option<Item>],
+    ) -> Option<Vec<Arc<Write>>> {
+        let first = core.next_version().0;
+        let mut rows = DerivedRows::new(Version(first + writes.len() as u64), ctx.time_us);
+        for ((write, before), version) in writes.iter().zip(previous_items).zip(first..) {
+            let Some(active) = self.derivation(core, write.key.table()) else {
+                continue;
+            };
+            let source = SourceWrite {
+                write,
+                version: Version(version),
+                before: before.as_ref(),
+                transaction: Some(transaction),
+            };
+            rows.derive(&active.derivation, source).ok()?;
+        }
+        let bytes = rows.writes.iter().map(|row| row.change.value_bytes());
+        (bytes.sum::<usize>() <= MAX_DERIVED_ROW_BYTES).then_some(rows.writes)
+    }
+
+    /// Logs that an index's backfill is complete in this group. Returns false under backpressure.
+    pub fn mark_index_built(
+        &mut self,
+        core: &mut GroupCore,
+        ctx: &GroupContext,
+        table: TableId,
+        index: Option<KeyPrefix>,
+    ) -> bool {
+        let (Some(active), Some(index)) = (self.derivation(core, table), index) else {
+            return true;
+        };
+        let mut active = ActiveDerivation::clone(active);
+        let is_newly_built =
+            active.derivation.index(index).is_some() && active.built_indexes.insert(index);
+        !is_newly_built || self.propose_derivation(core, ctx, active)
+    }
+
+    /// Reads the history records of a table that follow the reader's cursor.
+    pub(crate) fn read_history(
+        &mut self,
+        core: &mut GroupCore,
+        purge: &GroupPurge,
+        ctx: &mut GroupContext,
+        pending: PendingRequest,
+    ) {
+        let table = pending.request.key.table();
+        let (RequestKind::ReadHistory(_, query), Some(scan)) =
+            (&pending.request.kind, history_scan(&pending.request))
+        else {
+            return;
+        };
+        let start = query.start;
+        if !self.sync(core, purge, ctx, table) {
+            return core.park(ctx, pending);
+        }
+        let current_version = core.overlay.version(core.commit_index);
+        match start {
+            ChangeQueryStart::Now => {
+                // Wait for the derivation to commit, so that every change after the returned cursor
+                // is recorded.
+                let empty_batch = Response::Changes(ChangeBatch::empty_at(current_version));
+                return core.respond_when_confirmed(
+                    ctx,
+                    pending.sender,
+                    core.last_proposed_index,
+                    empty_batch,
+                );
+            }
+            ChangeQueryStart::After(cursor) if cursor >= current_version => {
+                let empty_batch = Response::Changes(ChangeBatch::empty_at(cursor));
+                return ctx.respond(pending.sender, empty_batch);
+            }
+            ChangeQueryStart::After(_) | ChangeQueryStart::Oldest => {}
+        }
+        let (group, epoch) = (core.id, core.epoch);
+        let read = StrictStoreRequest::Scan { group, scan };
+        core.submit_read(ctx, read, Job::ReadChanges { epoch, pending });
+    }
+}
+
+/// Builds the range scan for a history read. Returns `None` for any other request.
+fn history_scan(request: &Request) -> Option<RangeScan> {
+    let (RequestKind::ReadHistory(key_prefix, query), table) = (&request.kind, request.key.table())
+    else {
+        return None;
+    };
+    let history_range = key_prefix.range(table);
+    Some(RangeScan {
+        range: match query.start {
+            ChangeQueryStart::After(cursor) => {
+                history_range.advance_past(&key_prefix.history_key(table, cursor), false)
+            }
+            ChangeQueryStart::Now | ChangeQueryStart::Oldest => history_range,
+        },
+        reverse: false,
+        limit: query.limit,
+        max_bytes: query.max_bytes,
+        projection: ScanProjection::Values,
+        background: false,
+    })
+}
+
+/// Responds to a history read with the records that the store has returned.
+pub(super) fn on_history_read(
+    core: &GroupCore,
+    ctx: &mut GroupContext,
+    pending: &PendingRequest,
+    reply: StrictStoreReply,
+) {
+    let (StrictStoreReply::ScanPage(page), Some(scan)) = (reply, history_scan(&pending.request))
+    else {
+        return reject(ctx, pending, Rejection::CursorExpired);
+    };
+    let RangeScanPage { items, resume_after } = core.merge_committed_writes(&scan, page);
+    let to_change = |(key, row): (ItemKey, Item)| ChangedItem {
+        version: row_version(&key),
+        changed_at_us: row.written_us,
+        key,
+        new_state: ItemAfterChange::Item(Box::new(row)),
+    };
+    let batch = ChangeBatch {
+        changes: items.into_iter().map(to_change).collect(),
+        is_caught_up: resume_after.is_none(),
+        cursor: resume_after
+            .map_or_else(|| core.overlay.version(core.commit_index), |key| row_version(&key)),
+    };
+    ctx.respond(pending.sender, Response::Changes(batch));
+}

@@ -1,0 +1,264 @@
+//! Purges the items of dropped tables.
+//!
+//! The node that drops a table has every group log the drop. From that entry on, the group rejects
+//! requests for the table. The entry lists the first batch of items to delete, and the leader
+//! deletes any others in further batches. The table's deduplication records are expired once they
+//! are old enough.
+//!
+//! Guarantees: all members delete the same items at the same log index. The progress is part of the
+//! replicated state, so the purge resumes after a leader change or restart.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::range::KeyRange;
+
+use crate::entry::{Command, Index, TableDrop};
+use crate::evaluate::DEDUP_RETENTION_US;
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::group::{LocalGroups, RaftGroup};
+use crate::groups::group_core::GroupCore;
+use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
+use crate::groups::requests::response_queue::PendingResponse;
+use crate::request::{
+    RangeScan, RangeScanPage, RequestKind, Response, ScanProjection, WriteOutcome,
+};
+use crate::storage::{
+    DroppedTables, StorageResult, StoredGroup, StrictStoreReply, StrictStoreRequest,
+};
+
+/// The item count and approximate key bytes that one log entry deletes: a millisecond or two of
+/// disk time.
+const PURGE_BATCH_SIZE: u32 = 500;
+const PURGE_BATCH_BYTES: u32 = 64 << 10;
+/// How many groups of a node purge items concurrently.
+const MAX_CONCURRENT_PURGES: usize = 8;
+/// The interval between purge batches, in milliseconds, which leaves time for client requests.
+const PURGE_INTERVAL_MS: u64 = 50;
+/// How often a node checks whether the deduplication records of dropped tables can expire, in
+/// milliseconds.
+const DEDUP_CHECK_INTERVAL_MS: u64 = 1_000;
+
+/// A leader's volatile state for purging dropped tables.
+#[derive(Debug, Default)]
+pub(crate) struct GroupPurge {
+    /// The tables whose drop this leader has proposed.
+    proposed: BTreeSet<TableId>,
+    /// The log index of the last purge batch. The next batch starts once the store has applied it.
+    last_batch_index: Index,
+}
+
+impl GroupPurge {
+    /// Resets the state after a leadership change, since pending proposals may never commit.
+    pub fn reset(&mut self) {
+        self.proposed.clear();
+        self.last_batch_index = 0;
+    }
+
+    /// Returns true if a committed or proposed entry drops the table.
+    pub(super) fn is_dropped(&self, core: &GroupCore, table: TableId) -> bool {
+        core.state.dropped_tables.contains(table) || self.proposed.contains(&table)
+    }
+
+    /// Proposes an entry that drops the table and deletes the scanned items.
+    pub fn propose_drop(
+        &mut self,
+        core: &mut GroupCore,
+        ctx: &mut GroupContext,
+        table: TableId,
+        pending: Option<PendingRequest>,
+        page: RangeScanPage,
+    ) {
+        let mut keys: BTreeSet<ItemKey> = page.items.into_iter().map(|(key, _)| key).collect();
+        // Include writes that the store has not applied yet. No write to the table can follow this
+        // entry.
+        let newer = core.overlay.items(&KeyRange::for_table(table), Index::MAX);
+        let is_last_batch = page.resume_after.is_none() && newer.len() <= PURGE_BATCH_SIZE as usize;
+        if is_last_batch {
+            let newer = newer.into_iter().filter(|(_, (_, item))| item.is_some());
+            keys.extend(newer.map(|(key, _)| key));
+        }
+        let dropped = TableDrop {
+            table,
+            dropped_at_us: ctx.time_us,
+            keys: keys.into_iter().collect(),
+            is_last_batch,
+        };
+        let command = Command::DropTable(Arc::new(dropped));
+        let Some(index) = core.propose(ctx.now_ms(), command) else {
+            self.last_batch_index = 0;
+            if let Some(pending) = pending {
+                core.park(ctx, pending);
+            }
+            return;
+        };
+        self.proposed.insert(table);
+        self.last_batch_index = index;
+        let Some(pending) = pending else {
+            return;
+        };
+        let version = core.overlay.version(index);
+        let ready = PendingResponse {
+            sender: pending.sender,
+            response: Response::Written {
+                outcome: WriteOutcome::Done { version },
+                returned_item: None,
+            },
+            is_logged: true,
+        };
+        core.respond_after(ctx, index, 0, ready);
+    }
+
+    /// Returns true if the request accesses a dropped table and must be rejected.
+    pub(crate) fn targets_dropped_table(&self, core: &GroupCore, pending: &PendingRequest) -> bool {
+        let request = &pending.request;
+        match &request.kind {
+            RequestKind::DropTable => false,
+            RequestKind::Transact(transaction) => {
+                let mut parts = transaction.parts.iter();
+                parts.any(|part| self.is_dropped(core, part.key.table()))
+            }
+            _ => self.is_dropped(core, request.key.table()),
+        }
+    }
+}
+
+/// Tracks the groups of a node that still hold data of dropped tables.
+#[derive(Debug, Default)]
+pub(crate) struct PurgeScheduler {
+    groups: BTreeSet<Partition>,
+    /// When the next purge step is due.
+    due_ms: u64,
+    /// True if the store should run a garbage collection pass.
+    needs_gc: bool,
+    is_gc_running: bool,
+}
+
+impl PurgeScheduler {
+    /// Finds the unfinished purges in the groups' stored state.
+    pub fn new<'s>(groups: impl Iterator<Item = &'s StoredGroup>) -> Self {
+        let mut purges = PurgeScheduler::default();
+        for stored in groups {
+            if has_data_to_purge(&stored.dropped_tables, stored.dedup_horizon_us) {
+                purges.groups.insert(stored.group);
+            }
+            // The node may have stopped during garbage collection.
+            purges.needs_gc |= !stored.dropped_tables.is_empty();
+        }
+        purges
+    }
+
+    /// Schedules a purge of the group and a garbage collection pass.
+    pub fn add(&mut self, group: Partition) {
+        self.groups.insert(group);
+        (self.needs_gc, self.due_ms) = (true, 0);
+    }
+
+    fn is_due(&self, now_ms: u64) -> bool {
+        (!self.groups.is_empty() || self.needs_gc) && now_ms >= self.due_ms
+    }
+
+    /// Handles the result of a garbage collection pass, and schedules another unless it finished.
+    pub(crate) fn on_garbage_collected(&mut self, reply: StorageResult) {
+        self.is_gc_running = false;
+        self.needs_gc |= !matches!(reply, Ok(StrictStoreReply::Done));
+    }
+}
+
+/// Returns true if a group still has items or deduplication records of dropped tables.
+fn has_data_to_purge(dropped_tables: &DroppedTables, dedup_horizon_us: u64) -> bool {
+    dropped_tables.next_to_purge().is_some()
+        || !dropped_tables.is_empty() && dropped_tables.last_drop_us() >= dedup_horizon_us
+}
+
+/// Advances the purges of dropped tables and the store's garbage collection, if due.
+pub(crate) fn tick(ctx: &mut GroupContext, groups: &mut LocalGroups<'_>) {
+    let now_ms = ctx.now_ms();
+    if ctx.bootstrap_id == 0 || !ctx.purges.is_due(now_ms) {
+        return;
+    }
+    let partitions: Vec<Partition> = ctx.purges.groups.iter().copied().collect();
+    let mut active_purges = 0;
+    for partition in partitions {
+        if active_purges >= MAX_CONCURRENT_PURGES {
+            break;
+        }
+        match groups.get_or_start(ctx, partition).and_then(|group| advance_purge(group, ctx)) {
+            Some(is_busy) => active_purges += usize::from(is_busy),
+            None => {
+                ctx.purges.groups.remove(&partition);
+                ctx.purges.needs_gc = true;
+            }
+        }
+    }
+    let purges = &mut ctx.purges;
+    purges.due_ms = now_ms
+        + if active_purges > 0 || purges.needs_gc {
+            PURGE_INTERVAL_MS
+        } else {
+            DEDUP_CHECK_INTERVAL_MS
+        };
+    if purges.needs_gc && !purges.is_gc_running {
+        (purges.needs_gc, purges.is_gc_running) = (false, true);
+        ctx.submit_to_store(StrictStoreRequest::CollectGarbage, Job::CollectGarbage);
+    }
+}
+
+/// Scans for the next batch of a dropped table's items.
+pub(crate) fn scan_dropped_table(
+    core: &mut GroupCore,
+    ctx: &mut GroupContext,
+    table: TableId,
+    pending: Option<PendingRequest>,
+) {
+    let read = StrictStoreRequest::Scan {
+        group: core.id,
+        scan: RangeScan {
+            range: KeyRange::for_table(table),
+            reverse: false,
+            limit: PURGE_BATCH_SIZE,
+            max_bytes: PURGE_BATCH_BYTES,
+            projection: ScanProjection::Metadata,
+            background: pending.is_none(),
+        },
+    };
+    let job = Job::ScanDroppedTable { group: core.id, epoch: core.epoch, table, pending };
+    core.submit_read(ctx, read, job);
+}
+
+/// Runs the next purge step if this member is the leader. Returns whether it is deleting items,
+/// or `None` if the purge is complete.
+fn advance_purge(group: &mut RaftGroup, ctx: &mut GroupContext) -> Option<bool> {
+    let RaftGroup { core, purge, .. } = group;
+    let dropped_tables = &core.state.dropped_tables;
+    if !has_data_to_purge(dropped_tables, core.state.dedup_horizon_us) {
+        return None;
+    }
+    let (table_to_purge, last_drop_us) =
+        (dropped_tables.next_to_purge(), dropped_tables.last_drop_us());
+    let expire_before_us =
+        (ctx.time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
+    let should_expire =
+        expire_before_us > last_drop_us && last_drop_us >= core.proposed_dedup_horizon_us;
+    if table_to_purge.is_none() && !should_expire {
+        return Some(false);
+    }
+    if !core.is_leader || !core.raft.can_serve() {
+        if core.raft.leader().is_none() {
+            core.request_election(ctx);
+            group.execute_actions(ctx);
+        }
+        return Some(false);
+    }
+    if should_expire {
+        core.propose_dedup_expiry(ctx.now_ms(), expire_before_us);
+    }
+    let is_ready = purge.last_batch_index <= core.store_applied.0 && !core.overlay.is_full();
+    if let (Some(table), true) = (table_to_purge, is_ready) {
+        purge.last_batch_index = Index::MAX;
+        scan_dropped_table(core, ctx, table, None);
+    }
+    group.execute_actions(ctx);
+    Some(table_to_purge.is_some())
+}
