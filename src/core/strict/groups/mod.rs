@@ -211,7 +211,7 @@ impl RaftGroups {
         );
         ctx.purges = PurgeScheduler::new(dormant_groups.values());
         RaftGroups {
-            layout: PlacementState::unknown_nodes(&mut dormant_groups),
+            layout: PlacementState::new(&mut dormant_groups),
             dormant_groups,
             bootstrap_error,
             clocks,

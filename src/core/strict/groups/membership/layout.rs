@@ -71,7 +71,7 @@ pub(crate) struct PlacementState {
 impl PlacementState {
     /// Creates the state, and moves the groups that this node is not a member of out of
     /// `stored_groups`.
-    pub fn unknown_nodes(stored_groups: &mut BTreeMap<Partition, StoredGroup>) -> Self {
+    pub fn new(stored_groups: &mut BTreeMap<Partition, StoredGroup>) -> Self {
         let is_inactive = |_: &Partition, stored: &mut StoredGroup| {
             stored.members.voters.is_empty() && stored.missing == Some(MissingState::Everything)
         };
@@ -86,7 +86,7 @@ impl PlacementState {
         *self = PlacementState {
             store_ids: std::mem::take(&mut self.store_ids),
             down_since: std::mem::take(&mut self.down_since),
-            ..PlacementState::unknown_nodes(stored_groups)
+            ..PlacementState::new(stored_groups)
         };
     }
 

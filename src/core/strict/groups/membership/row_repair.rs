@@ -83,7 +83,7 @@ pub(crate) struct RowRepair {
 }
 
 impl RowRepair {
-    fn new_keys(now_ms: u64) -> Box<Self> {
+    fn new(now_ms: u64) -> Box<Self> {
         Box::new(RowRepair {
             corrupt_keys: BTreeSet::new(),
             scan_cursor: Some(None),
@@ -169,7 +169,7 @@ impl RaftGroup {
             return;
         }
         let now_ms = ctx.now_ms();
-        let repair = self.row_repair.get_or_insert_with(|| RowRepair::new_keys(now_ms));
+        let repair = self.row_repair.get_or_insert_with(|| RowRepair::new(now_ms));
         let was_finished = repair.is_finished();
         repair.prune_repaired(now_ms);
         if repair.scan_cursor.is_none() && now_ms >= repair.last_scan_ms + RESCAN_COOLDOWN_MS {
