@@ -131,14 +131,14 @@ async fn main() -> anyhow::Result<()> {
     for column in table.column_iter_mut().skip(2) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    let mut failed = false;
+    let mut has_failed = false;
     for &work in &args.work {
         let WorkMeasurements { rounds, max_wal_bytes } = match measure(&args, work).await {
             Ok(measurements) => measurements,
             Err(error) => {
                 // Continue, so that the other measurements are still reported.
                 eprintln!("{work:?} was not measured: {error:#}");
-                failed = true;
+                has_failed = true;
                 continue;
             }
         };
@@ -172,7 +172,7 @@ async fn main() -> anyhow::Result<()> {
         table.add_row(ratios);
     }
     println!("{table}");
-    ensure!(!failed, "some measurements failed");
+    ensure!(!has_failed, "some measurements failed");
     Ok(())
 }
 
@@ -205,13 +205,13 @@ async fn measure(args: &Args, work: BackgroundWork) -> anyhow::Result<WorkMeasur
     eprintln!("{work:?}: loading {} items", cluster.keys);
     cluster.bench("put", None, &["--load-only", "--connections", "96"]).await?;
     cluster.wait_until_idle(work).await?;
-    for (rate, workload) in [(0, "get"), (1, "put")] {
+    for (rate_index, workload) in [(0, "get"), (1, "put")] {
         let seconds = &args.seconds.to_string();
         let peak_report =
             cluster.bench(workload, None, &["--no-load", "--seconds", seconds]).await?;
-        // Gets and puts run concurrently, so each gets half of the load fraction.
+        // Halve each workload's target rate, because the get and put workloads run concurrently.
         let per_second = peak_report["total"]["per_second"].as_f64().context("a rate")?;
-        cluster.rates[rate] = per_second * args.load / 2.0;
+        cluster.rates[rate_index] = per_second * args.load / 2.0;
     }
     eprintln!("{:.0} gets and {:.0} puts a second", cluster.rates[0], cluster.rates[1]);
     let mut rounds = Vec::new();
@@ -220,7 +220,7 @@ async fn measure(args: &Args, work: BackgroundWork) -> anyhow::Result<WorkMeasur
         if work == BackgroundWork::Join && round > 0 {
             break;
         }
-        if work.is_greedy() {
+        if work.exceeds_rate_limit() {
             cluster.start_rate_limited_writer(work, WRITE_RATE_LIMIT * 9 / 10).await?;
         }
         let baseline = cluster.measure_load(work).await?;
@@ -371,22 +371,22 @@ impl BenchCluster<'_> {
         });
         let deadline = Instant::now() + WORK_TIMEOUT;
         let mut idle_polls = 0;
-        let mut last = Vec::new();
+        let mut previous_values = Vec::new();
         while idle_polls < 2 {
             ensure!(Instant::now() < deadline, "background work did not finish");
-            let mut now = Vec::new();
+            let mut metric_values = Vec::new();
             for work in &work_kinds {
-                now.push(self.sum_metric(work.metric()).await?);
+                metric_values.push(self.sum_metric(work.metric()).await?);
             }
-            idle_polls = if now == last { idle_polls + 1 } else { 0 };
-            last = now;
+            idle_polls = if metric_values == previous_values { idle_polls + 1 } else { 0 };
+            previous_values = metric_values;
             sleep(Duration::from_millis(700)).await;
         }
         Ok(())
     }
 
-    /// Starts a background shell script, with the file, the server binary and the endpoints as
-    /// arguments.
+    /// Starts a background shell script. `$1` is `file`, `$2` is the kinfold binary and `$3` is the
+    /// list of node addresses.
     fn spawn_script(&mut self, script: &str, file: &Path) -> anyhow::Result<()> {
         let mut command = Command::new("sh");
         command.args(["-c", script, "sh"]).arg(file).arg(&self.args.server);
@@ -407,10 +407,10 @@ impl BenchCluster<'_> {
             _ => self.servers.addresses.join(","),
         };
         let client = Client::new(&self.servers.addresses[0])?;
-        let limited = format!("{{\"limits\":{{\"writes_per_second\":{WRITE_RATE_LIMIT}}}}}");
-        let limited =
-            Request::put("/v1/tables/limited", limited).content_type("application/json")?;
-        let response = client.send(limited).await?;
+        let limited_table = format!("{{\"limits\":{{\"writes_per_second\":{WRITE_RATE_LIMIT}}}}}");
+        let limited_table =
+            Request::put("/v1/tables/limited", limited_table).content_type("application/json")?;
+        let response = client.send(limited_table).await?;
         ensure!(response.status.is_success(), "limited: {}", response.status);
         let mut command = Command::new("chrt");
         command
@@ -490,13 +490,13 @@ impl BenchCluster<'_> {
         }
         let deadline = Instant::now() + WORK_TIMEOUT;
         // Track the minimum, because a restarted node's counters reset to zero.
-        let mut lowest = before;
+        let mut min_metric_value = before;
         loop {
-            let now = self.sum_metric(work.metric()).await?;
-            if now > lowest {
+            let metric_value = self.sum_metric(work.metric()).await?;
+            if metric_value > min_metric_value {
                 return Ok(());
             }
-            lowest = lowest.min(now);
+            min_metric_value = min_metric_value.min(metric_value);
             ensure!(Instant::now() < deadline, "{work:?} does not begin");
             sleep(POLL_INTERVAL).await;
         }

@@ -119,10 +119,10 @@ async fn measure_long_poll_cpu(
     tokio::time::sleep(Duration::from_secs(2)).await;
     let cpu_before_s = servers.cpu_seconds()?;
     tokio::time::sleep(Duration::from_secs(args.seconds)).await;
-    let duration_s = servers.cpu_seconds()? - cpu_before_s;
+    let cpu_time_s = servers.cpu_seconds()? - cpu_before_s;
     let early_result = pollers.try_join_next();
     ensure!(early_result.is_none(), "a reader did not wait: {early_result:?}");
-    Ok(100.0 * duration_s / args.seconds as f64)
+    Ok(100.0 * cpu_time_s / args.seconds as f64)
 }
 
 #[tokio::main]

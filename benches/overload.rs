@@ -105,12 +105,12 @@ impl Phase {
             // Use a unique key, so that siblings do not affect the measurement.
             _ => ("PUT", format!("raw/items/n{random}"), value),
         };
-        request(method, &path, body)
+        encode_http_request(method, &path, body)
     }
 }
 
 /// Encodes an HTTP/1.1 request.
-fn request(method: &str, path: &str, body: &[u8]) -> Vec<u8> {
+fn encode_http_request(method: &str, path: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let mut bytes = format!(
         "{method} /v1/tables/{path} HTTP/1.1\r\nhost: n\r\ncontent-length: {length}\r\n\r\n"
@@ -120,8 +120,8 @@ fn request(method: &str, path: &str, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A minimal keep-alive HTTP connection. Client CPU overhead would limit the load that can be
-/// offered.
+/// A minimal keep-alive HTTP connection, used because a full HTTP client's CPU overhead would limit
+/// the offered load.
 struct Connection {
     stream: TcpStream,
     buffer: Vec<u8>,
@@ -202,7 +202,7 @@ struct LoadResults {
     /// Number of requests that timed out or lost their connection.
     no_response: AtomicU64,
     /// Number of requests not sent because the in-flight limit was reached.
-    unsent: AtomicU64,
+    unsent_count: AtomicU64,
 }
 
 fn percentile_ms(latencies_us: &mut [u64], quantile: f64) -> String {
@@ -217,7 +217,7 @@ fn percentile_ms(latencies_us: &mut [u64], quantile: f64) -> String {
 /// The idle connections to one node, and the number of in-flight requests.
 struct ConnectionPool {
     address: String,
-    idle: Mutex<Vec<Connection>>,
+    idle_connections: Mutex<Vec<Connection>>,
     in_flight: AtomicU64,
 }
 
@@ -229,14 +229,14 @@ async fn send_request(
 ) -> RequestOutcome {
     let start = Instant::now();
     let work = async {
-        let idle_connection = lock(&pool.idle).pop();
+        let idle_connection = lock(&pool.idle_connections).pop();
         let mut connection = match idle_connection {
             Some(connection) => connection,
             None => Connection::open(&pool.address).await?,
         };
         let (status, keep_alive) = connection.send(&request).await?;
         if keep_alive {
-            lock(&pool.idle).push(connection);
+            lock(&pool.idle_connections).push(connection);
         }
         anyhow::Ok(status)
     };
@@ -274,7 +274,7 @@ async fn open_loop(
         .map(|address| {
             Arc::new(ConnectionPool {
                 address: address.clone(),
-                idle: Mutex::default(),
+                idle_connections: Mutex::default(),
                 in_flight: AtomicU64::new(0),
             })
         })
@@ -283,7 +283,7 @@ async fn open_loop(
     let timeout = Duration::from_millis(args.timeout_ms);
     let mut rng = SeededRng::from_seed(seed);
     let start = Instant::now();
-    let mut sent = 0_u64;
+    let mut sent_count = 0_u64;
     let mut ticker = tokio::time::interval(SEND_INTERVAL);
     let mut outcomes = outcomes;
     let mut is_warmed_up = false;
@@ -294,13 +294,13 @@ async fn open_loop(
             outcomes = Arc::new(LoadResults::default());
             is_warmed_up = true;
         }
-        let due = (start.elapsed().as_secs_f64() * per_second) as u64;
-        while sent < due {
-            let pool = &pools[sent as usize % pools.len()];
-            sent += 1;
+        let due_count = (start.elapsed().as_secs_f64() * per_second) as u64;
+        while sent_count < due_count {
+            let pool = &pools[sent_count as usize % pools.len()];
+            sent_count += 1;
             if pool.in_flight.fetch_add(1, Ordering::Relaxed) >= args.max_open as u64 {
                 pool.in_flight.fetch_sub(1, Ordering::Relaxed);
-                outcomes.unsent.fetch_add(1, Ordering::Relaxed);
+                outcomes.unsent_count.fetch_add(1, Ordering::Relaxed);
                 continue;
             }
             let (pool, outcomes) = (pool.clone(), outcomes.clone());
@@ -340,21 +340,21 @@ async fn closed_loop(phase: Phase, args: &Args, servers: &Servers) -> anyhow::Re
         let value = value.clone();
         workers.spawn(async move {
             let mut rng = SeededRng::from_seed(1_000 + seed);
-            let mut completed = 0_u64;
+            let mut completed_count = 0_u64;
             while Instant::now() < deadline {
                 let request = phase.request(rng.next_u64(), &value);
                 let (status, keep_alive) = connection.send(&request).await?;
                 ensure!(keep_alive, "the node closed the connection: {status}");
-                completed += u64::from(is_success(status));
+                completed_count += u64::from(is_success(status));
             }
-            anyhow::Ok(completed)
+            anyhow::Ok(completed_count)
         });
     }
-    let mut completed = 0;
+    let mut completed_count = 0;
     while let Some(result) = workers.join_next().await {
-        completed += result??;
+        completed_count += result??;
     }
-    Ok(completed as f64 / start.elapsed().as_secs_f64())
+    Ok(completed_count as f64 / start.elapsed().as_secs_f64())
 }
 
 /// Writes the keys that the read workloads use.
@@ -366,7 +366,7 @@ async fn preload_keys(args: &Args, servers: &Servers) -> anyhow::Result<()> {
         let value = vec![b'v'; args.value_bytes];
         workers.spawn(async move {
             for key in (worker..KEY_COUNT).step_by(CLOSED_LOOP_CONNECTIONS) {
-                let put = request("PUT", &format!("raw/items/k{key}"), &value);
+                let put = encode_http_request("PUT", &format!("raw/items/k{key}"), &value);
                 let (status, _) = connection.send(&put).await?;
                 ensure!(is_success(status), "{status}");
             }
@@ -445,7 +445,7 @@ async fn measure(args: &Args, server: &Path, wrapper: &[&str]) -> anyhow::Result
                 percentile_ms(&mut rejection_latencies_us, 0.99),
                 outcomes.other_errors.load(Ordering::Relaxed).to_string(),
                 outcomes.no_response.load(Ordering::Relaxed).to_string(),
-                outcomes.unsent.load(Ordering::Relaxed).to_string(),
+                outcomes.unsent_count.load(Ordering::Relaxed).to_string(),
                 format_megabytes(&current_rss),
                 format_megabytes(&peak_rss),
             ]);
@@ -463,7 +463,7 @@ async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     ensure!(!args.server.is_empty(), "no server to run");
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let pinned = !args.all_cores
+    let is_cpu_pinned = !args.all_cores
         && cores > 1
         && Command::new("taskset")
             .args(["--all-tasks", "--pid", "--cpu-list"])
@@ -472,7 +472,7 @@ async fn main() -> anyhow::Result<()> {
             .stdout(Stdio::null())
             .status()
             .is_ok_and(|status| status.success());
-    let wrapper: &[&str] = if pinned { &["taskset", "-c", "0"] } else { &[] };
+    let wrapper: &[&str] = if is_cpu_pinned { &["taskset", "-c", "0"] } else { &[] };
     for server in &args.server {
         measure(&args, server, wrapper).await?;
     }

@@ -38,7 +38,8 @@ fn main() {
         .configure_from_args();
     let mut scenarios = scenarios::instruction_count_scenarios();
     scenarios.extend(scenarios::protocol::ring_scenarios());
-    // Sequential puts with `Durability::Os` are already among the instruction-counted scenarios.
+    // Add sequential puts only with `Durability::Commit`: the list already contains the
+    // `Durability::Os` variant.
     scenarios.push(scenarios::storage::put_scenario(Durability::Commit, 1));
     for concurrency in [8, 64] {
         for durability in [Durability::Os, Durability::Commit] {

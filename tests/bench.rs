@@ -186,14 +186,14 @@ fn reported_operations_match_stored_items() {
         3,
     );
     assert!(report["loaded"].is_null(), "inserts need no items");
-    let inserted = outcome_count(&report, "insert", "ok");
-    assert_eq!(inserted, as_count(&report["total"]["count"]));
-    let run = report["config"]["run"].as_str().expect("a name");
-    let item_path = |key: u64| item_url("mixed", format!("bench-{run}-{key}"));
-    for key in [20, 20 + inserted / 2, 20 + inserted - 1] {
+    let insert_count = outcome_count(&report, "insert", "ok");
+    assert_eq!(insert_count, as_count(&report["total"]["count"]));
+    let run_id = report["config"]["run"].as_str().expect("a name");
+    let item_path = |key: u64| item_url("mixed", format!("bench-{run_id}-{key}"));
+    for key in [20, 20 + insert_count / 2, 20 + insert_count - 1] {
         assert_eq!(cluster.client(1).get(&item_path(key)).assert_status(200).body.len(), 10);
     }
-    cluster.client(1).get(&item_path(20 + inserted)).assert_status(404);
+    cluster.client(1).get(&item_path(20 + insert_count)).assert_status(404);
 
     // Workload d (read latest) reads the inserted items, and supplies sort keys where the table
     // needs them.
@@ -215,8 +215,8 @@ fn open_loop_accounts_for_every_scheduled_request() {
         "--table paced --keys 20 --connections 4 --seconds 1 --workload b --rate 200 --arrivals even",
         1,
     );
-    let due = as_count(&report["open_loop"]["due"]);
-    assert_eq!(due, 200);
+    let scheduled_count = as_count(&report["open_loop"]["due"]);
+    assert_eq!(scheduled_count, 200);
     assert!(report["open_loop"]["waited_us"]["p50"].is_u64(), "{report}");
     // At a rate far beyond the capacity of one connection, the report counts the unsent requests.
     let report = run_benchmark(
@@ -340,7 +340,7 @@ fn invalid_options_are_reported_before_measuring() {
         (&server, "--keys 1", 2, "--table"),
         (&"ftp://x".to_owned(), "--table small", 2, "not a valid endpoint"),
     ] {
-        // An invalid invocation must fail before the load phase writes anything.
+        // Add the flags that two of the cases need to trigger their error.
         let extra_args = match expected {
             "without --no-load first" => " --no-load",
             "--plot" => " --plot /nowhere/plot.svg",

@@ -67,17 +67,17 @@ fn change_feed_returns_current_item_state() {
     assert_eq!(poll_changes(&cluster, 1, CARTS_FEED_PATH, "start").0.len(), 3);
 
     // An item's expiry appears in the feed within a minute.
-    let (_, since) = poll_changes(&cluster, 0, "/v1/tables/sessions/changes", "");
+    let (_, initial_cursor) = poll_changes(&cluster, 0, "/v1/tables/sessions/changes", "");
     let session = format!("{}?expires=1s", item_url("sessions", "s"));
-    let written = cluster.client(0).put(&session, "x").assert_status(204);
-    let mut cursor = since;
+    let put_response = cluster.client(0).put(&session, "x").assert_status(204);
+    let mut cursor = initial_cursor;
     wait_until("the session has expired", || {
         let (items, next) = poll_changes(&cluster, 1, "/v1/tables/sessions/changes", &cursor);
         cursor = next;
-        let expired = items.iter().find(|item| item["expired"] == true);
-        expired.is_some_and(|item| {
+        let expired_item = items.iter().find(|item| item["expired"] == true);
+        expired_item.is_some_and(|item| {
             let context = item["context"].as_str();
-            assert_ne!(context, written.context(), "expiry must change the context");
+            assert_ne!(context, put_response.context(), "expiry must change the context");
             item["deleted"] == true && item["partition_key"] == "s"
         })
     });
@@ -130,7 +130,8 @@ fn invalid_change_feed_requests_are_rejected() {
     wait_until("the change feed is enabled again", || {
         http.get(CARTS_FEED_PATH).status.as_u16() == 200
     });
-    // Retry, because the request may reach a primary that has not recorded the gap yet.
+    // Retry until the cursor is rejected: the request may reach a replica that does not yet know
+    // that the change feed was disabled.
     let expired_response = eventually("the cursor has expired", || {
         let reply = http.get(&format!("{CARTS_FEED_PATH}?cursor={cursor}"));
         match reply.status.as_u16() {
@@ -222,9 +223,9 @@ fn streaming_feed_emits_cursor_checkpoints() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let client = Client::new(&cluster.nodes[0].endpoint()).expect("an endpoint");
     // A stream with `limit=0` is rejected, because it would emit cursors in a busy loop.
-    let empty = Request::get(CARTS_FEED_PATH).query("limit", "0");
-    let empty = with_header(empty, "accept", "application/x-ndjson");
-    cluster.client(0).send(empty).assert_error(400, "bad_request");
+    let zero_limit_request = Request::get(CARTS_FEED_PATH).query("limit", "0");
+    let zero_limit_request = with_header(zero_limit_request, "accept", "application/x-ndjson");
+    cluster.client(0).send(zero_limit_request).assert_error(400, "bad_request");
     let (started_tx, started_rx) = std::sync::mpsc::channel();
     let done = tokio::sync::Notify::new();
     let mut lines: Vec<Value> = Vec::new();
@@ -263,9 +264,9 @@ fn streaming_feed_emits_cursor_checkpoints() {
         });
     });
     let last = lines.last().expect("a line")["cursor"].as_str();
-    let (rest, _) =
+    let (remaining_changes, _) =
         poll_changes(&cluster, 2, CARTS_FEED_PATH, last.expect("the last line is a cursor"));
-    assert_eq!(rest, [] as [Value; 0]);
+    assert_eq!(remaining_changes, [] as [Value; 0]);
 }
 
 /// Runs the Python example from docs/change-feed.md verbatim while a node is killed.

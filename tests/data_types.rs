@@ -59,10 +59,10 @@ fn or_set_merges_concurrent_adds_and_removes() {
     let cluster = shared_cluster();
     for round in 0..6 {
         let path = item_url("tags", format!("tags-{round}"));
-        let added = cluster
+        let initial_set = cluster
             .client(round % 3)
             .apply_operation(&path, json!({"add_all": ["pear", 1, {"b": [], "a": null}]}));
-        assert_eq!(added, json!([1, "pear", {"a": null, "b": []}]));
+        assert_eq!(initial_set, json!([1, "pear", {"a": null, "b": []}]));
         apply_concurrently(
             &cluster,
             &path,
@@ -167,8 +167,8 @@ fn c_module_merges_siblings() {
             match response.status.as_u16() {
                 200 => {
                     assert_eq!(response.body, [0, 2 | 4, 0x80][..]);
-                    // The header is absent if the eager module already merged the siblings during a
-                    // write.
+                    // Check the `Kinfold-Reconciler` header only if present: the header is absent
+                    // if the siblings were already merged during a write.
                     if let Some(reconciler) = response.header("kinfold-reconciler") {
                         assert!(reconciler.starts_with("bitmap@sha256:"), "{reconciler}");
                     }

@@ -31,7 +31,7 @@ fn run_writer(
     ack_count: &AtomicUsize,
     stop: &AtomicBool,
 ) -> AcknowledgedWrites {
-    let mut acknowledged = Vec::new();
+    let mut acknowledged_writes = Vec::new();
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
         let value = format!("{label} {round}");
@@ -42,7 +42,7 @@ fn run_writer(
         let request = Request::put(format!("{path}?w={w}"), value.clone());
         match http.try_send(request) {
             Ok(response) if response.status == 204 => {
-                acknowledged.push((path, value));
+                acknowledged_writes.push((path, value));
                 ack_count.fetch_add(1, Ordering::Relaxed);
             }
             // A failed write has no durability guarantee, so it is not recorded.
@@ -54,7 +54,7 @@ fn run_writer(
         }
         round += 1;
     }
-    acknowledged
+    acknowledged_writes
 }
 
 /// Runs concurrent writers while calling `inject_fault` repeatedly. Returns all acknowledged
@@ -83,16 +83,16 @@ fn write_during_faults(
             inject_fault(kill);
         }
         stop.store(true, Ordering::Relaxed);
-        let finished = writers.into_iter().map(|writer| writer.join().expect("a writer"));
-        finished.flatten().collect()
+        let writer_results = writers.into_iter().map(|writer| writer.join().expect("a writer"));
+        writer_results.flatten().collect()
     })
 }
 
 /// Asserts that every acknowledged value is stored exactly once, and that each item's dots are
 /// unique.
-fn assert_writes_durable(http: &HttpClient, query: &str, acknowledged: &[(String, String)]) {
+fn assert_writes_durable(http: &HttpClient, query: &str, acknowledged_writes: &[(String, String)]) {
     let mut by_path: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (path, value) in acknowledged {
+    for (path, value) in acknowledged_writes {
         by_path.entry(path).or_default().push(value);
     }
     let mut items_with_siblings = 0;
@@ -112,21 +112,21 @@ fn assert_writes_durable(http: &HttpClient, query: &str, acknowledged: &[(String
         items_with_siblings += usize::from(expected.len() > 1);
     }
     assert_eq!(items_with_siblings, SHARED_ITEM_COUNT, "every shared item must have siblings");
-    assert!(acknowledged.len() >= KILL_COUNT * WRITES_PER_KILL);
+    assert!(acknowledged_writes.len() >= KILL_COUNT * WRITES_PER_KILL);
 }
 
 #[test]
 fn single_node_keeps_acknowledged_writes_across_kills() {
     let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
-    let acknowledged = write_during_faults(&[(cluster.client(0).clone(), 1)], |_| {
+    let acknowledged_writes = write_during_faults(&[(cluster.client(0).clone(), 1)], |_| {
         cluster.nodes[0].kill9();
         cluster.restart(0);
     });
-    assert_writes_durable(cluster.client(0), "&r=1", &acknowledged);
+    assert_writes_durable(cluster.client(0), "&r=1", &acknowledged_writes);
     // Restart once more, to show that the data is on disk and not only in memory.
     assert_eq!(cluster.nodes[0].stop().code(), Some(0));
     cluster.restart(0);
-    assert_writes_durable(cluster.client(0), "&r=1", &acknowledged);
+    assert_writes_durable(cluster.client(0), "&r=1", &acknowledged_writes);
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn cluster_keeps_acknowledged_writes_across_kills() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let targets: Vec<(HttpClient, usize)> =
         [(0, 1), (1, 2), (2, 1), (0, 2)].map(|(node, w)| (cluster.client(node).clone(), w)).into();
-    let acknowledged = write_during_faults(&targets, |kill| {
+    let acknowledged_writes = write_during_faults(&targets, |kill| {
         let node = kill % 3;
         cluster.nodes[node].kill9();
         cluster.restart(node);
@@ -149,7 +149,7 @@ fn cluster_keeps_acknowledged_writes_across_kills() {
     assert!(cluster.wait_healthy());
     cluster.wait_no_hints();
     for node in &cluster.nodes {
-        assert_writes_durable(node.http(), "&r=all", &acknowledged);
+        assert_writes_durable(node.http(), "&r=all", &acknowledged_writes);
     }
 }
 
@@ -160,7 +160,7 @@ fn node_discards_corrupt_store_and_rejoins() {
     // With `w=2`, losing one replica loses no acknowledged write.
     let targets: Vec<(HttpClient, usize)> =
         [0, 1, 2].map(|node| (cluster.client(node).clone(), 2)).into();
-    let acknowledged = write_during_faults(&targets, |kill| {
+    let acknowledged_writes = write_during_faults(&targets, |kill| {
         if kill % 2 == 0 {
             assert_eq!(victim.stop().code(), Some(0));
         } else {
@@ -182,7 +182,7 @@ fn node_discards_corrupt_store_and_rejoins() {
     let log = victim.log_text();
     assert_eq!(log.matches("is beyond repair").count(), KILL_COUNT, "{log}");
     for node in &cluster.nodes {
-        assert_writes_durable(node.http(), "&r=all", &acknowledged);
+        assert_writes_durable(node.http(), "&r=all", &acknowledged_writes);
     }
 }
 
@@ -190,7 +190,7 @@ fn node_discards_corrupt_store_and_rejoins() {
 fn node_exits_when_data_dir_disappears_and_rebuilds() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let victim = &cluster.nodes[2];
-    let acknowledged = write_during_faults(&[(cluster.client(2).clone(), 2)], |_| {
+    let acknowledged_writes = write_during_faults(&[(cluster.client(2).clone(), 2)], |_| {
         // Rename the directory atomically; during a recursive delete, SQLite would recreate some
         // files.
         let moved_dir = cluster.dir().join("away");
@@ -201,6 +201,6 @@ fn node_exits_when_data_dir_disappears_and_rebuilds() {
     });
     cluster.wait_no_hints();
     for node in &cluster.nodes {
-        assert_writes_durable(node.http(), "&r=all", &acknowledged);
+        assert_writes_durable(node.http(), "&r=all", &acknowledged_writes);
     }
 }

@@ -38,47 +38,50 @@ fn item_expires_on_all_nodes_and_can_be_recreated() {
     cluster.client(0).put(&session, "table").assert_status(204);
     let table_expiry_s = expires_at_s(&cluster.client(1).get(&session).assert_status(200))
         .expect("the table sets a TTL");
-    let write = format!("{session}?expires=2d");
-    cluster.client(0).put(&write, "write").assert_status(204);
+    let write_url = format!("{session}?expires=2d");
+    cluster.client(0).put(&write_url, "write").assert_status(204);
     let write_expiry_s = expires_at_s(&cluster.client(1).get(&session).assert_status(200))
         .expect("the write sets a TTL");
     // The expiry times differ by 47 hours plus the time between the two writes.
     let elapsed_s = write_expiry_s - table_expiry_s - 47 * 3_600;
     assert!(elapsed_s < 60, "{elapsed_s}");
-    let write = format!("{session}?expires=never");
-    cluster.client(0).put(&write, "never").assert_status(204);
+    let write_url = format!("{session}?expires=never");
+    cluster.client(0).put(&write_url, "never").assert_status(204);
     assert_eq!(expires_at_s(&cluster.client(1).get(&session).assert_status(200)), None);
 
     // With two concurrent writes, the item exists until both have expired.
     let mut attempts = 0;
-    let raw = eventually("the second write arrives before the first expires", || {
+    let raw_item_url = eventually("the second write arrives before the first expires", || {
         attempts += 1;
-        let raw = item_url("raw", format!("a{attempts}"));
-        let [short, long] = ["1s", "4s"].map(|ttl| format!("{raw}?expires={ttl}&w=all"));
-        cluster.client(0).put(&short, "short").assert_status(204);
-        cluster.client(1).put(&long, "long").assert_status(204);
-        let response = cluster.client(2).get(&format!("{raw}?siblings=true"));
+        let raw_item_url = item_url("raw", format!("a{attempts}"));
+        let [short_ttl_url, long_ttl_url] =
+            ["1s", "4s"].map(|ttl| format!("{raw_item_url}?expires={ttl}&w=all"));
+        cluster.client(0).put(&short_ttl_url, "short").assert_status(204);
+        cluster.client(1).put(&long_ttl_url, "long").assert_status(204);
+        let response = cluster.client(2).get(&format!("{raw_item_url}?siblings=true"));
         let has_two_siblings = response.status == 200 && response.siblings().len() == 2;
-        has_two_siblings.then_some(raw).ok_or_else(|| response.text())
+        has_two_siblings.then_some(raw_item_url).ok_or_else(|| response.text())
     });
     let not_found = eventually("both siblings have expired", || {
-        let response = cluster.client(2).get(&raw);
+        let response = cluster.client(2).get(&raw_item_url);
         match response.status.as_u16() {
             404 => Ok(response),
             _ => Err(response.text()),
         }
     });
     assert!(not_found.context().is_some(), "the 404 must have a context for the expired writes");
-    // Each node uses its own clock, so expiry can differ by milliseconds.
+    // Check every node: each uses its own clock, so the expiry time can differ by milliseconds.
     let is_expired = |path: &str| (0..3).all(|node| cluster.client(node).get(path).status == 404);
-    wait_until("the item has expired on all nodes", || is_expired(&format!("{raw}?siblings=true")));
+    wait_until("the item has expired on all nodes", || {
+        is_expired(&format!("{raw_item_url}?siblings=true"))
+    });
     wait_until("a scan returns no items", || {
         let listing = cluster.client(0).get("/v1/tables/raw/items").assert_status(200);
         listing.json_body()["items"] == json!([])
     });
     // A blind write after expiry does not conflict with the expired values.
-    cluster.client(0).put(&raw, "new").assert_status(204);
-    assert_eq!(cluster.client(1).get(&raw).assert_status(200).text(), "new");
+    cluster.client(0).put(&raw_item_url, "new").assert_status(204);
+    assert_eq!(cluster.client(1).get(&raw_item_url).assert_status(200).text(), "new");
 
     // An operation on an expired counter starts from zero.
     let counter = item_url("counters", "a");
@@ -104,9 +107,9 @@ fn expired_items_are_removed_and_not_resurrected() {
     for response in responses {
         assert!(matches!(response, Answer::Written(_)), "{response:?}");
     }
-    // Kill one node, so that it misses the removal.
+    // Kill one node, so that it misses the background removal of the expired items.
     cluster.nodes[2].kill9();
-    let removed = || {
+    let removed_item_count = || {
         let count = |node: usize| {
             let metrics = cluster.client(node).get("/metrics").assert_status(200).text();
             let line = metrics
@@ -116,11 +119,11 @@ fn expired_items_are_removed_and_not_resurrected() {
         };
         count(0) + count(1)
     };
-    wait_until("a majority has removed them", || removed() >= ITEM_COUNT);
+    wait_until("a majority has removed them", || removed_item_count() >= ITEM_COUNT);
     cluster.restart(2);
     assert!(cluster.wait_healthy());
-    let found = runtime().block_on(client.table("sessions").get("7").into_future());
-    assert_eq!(found.expect("a response").found, Found::Absent);
+    let get_result = runtime().block_on(client.table("sessions").get("7").into_future());
+    assert_eq!(get_result.expect("a response").found, Found::Absent);
     let basket = item_url("baskets", "7");
     cluster.client(2).get(&basket).assert_status(404);
 }

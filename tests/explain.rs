@@ -56,16 +56,17 @@ fn array_field<'a>(value: &'a Value, key: &str) -> &'a [Value] {
     value[key].as_array().expect("a list")
 }
 
-/// Asserts that an explanation has the same status, context and content type as a normal read.
+/// Asserts that an `?explain=true` response reports the same status, causal context and content
+/// type as a normal read.
 #[track_caller]
 fn assert_matches_plain_read(node: &Node, item: &str, explanation: &Value) {
-    let plain = node.http().get(&format!("{item}?{LONG_TIMEOUT_PARAM}"));
-    assert_eq!(explanation["status"], plain.status.as_u16(), "{explanation}");
-    assert_eq!(explanation["context"].as_str(), plain.context(), "{explanation}");
+    let plain_read = node.http().get(&format!("{item}?{LONG_TIMEOUT_PARAM}"));
+    assert_eq!(explanation["status"], plain_read.status.as_u16(), "{explanation}");
+    assert_eq!(explanation["context"].as_str(), plain_read.context(), "{explanation}");
     let summary = explanation["story"].as_str().expect("a story");
     assert!(summary.ends_with('.'), "{summary}");
-    if plain.status.as_u16() == 200 {
-        assert_eq!(explanation["content_type"].as_str(), plain.header("content-type"));
+    if plain_read.status.as_u16() == 200 {
+        assert_eq!(explanation["content_type"].as_str(), plain_read.header("content-type"));
     }
 }
 
@@ -90,9 +91,9 @@ fn explains_value_without_conflict() {
     assert_eq!(siblings[0]["deleted"], false);
     assert_eq!(siblings[0]["hash"], Digest::of(b"hello").to_string());
     assert_eq!(siblings[0]["held_by"].as_array().map(Vec::len), Some(3));
-    let raw = node.http().siblings(&path);
-    assert_eq!(siblings[0]["dot"], raw[0].dot);
-    assert_eq!(siblings[0]["written_at"], raw[0].written_at);
+    let stored_siblings = node.http().siblings(&path);
+    assert_eq!(siblings[0]["dot"], stored_siblings[0].dot);
+    assert_eq!(siblings[0]["written_at"], stored_siblings[0].written_at);
     let replicas = array_field(&explanation, "replicas");
     assert_eq!(replicas.len(), 3);
     for replica in replicas {
@@ -124,8 +125,8 @@ fn explains_merged_siblings() {
             explanation["reconciler"]["name"].as_str().expect("a name"),
             explanation["reconciler"]["digest"].as_str().expect("a digest")
         );
-        let plain = node.http().get(&path).assert_status(200);
-        assert_eq!(plain.header("kinfold-reconciler"), Some(&*reconciler));
+        let plain_read = node.http().get(&path).assert_status(200);
+        assert_eq!(plain_read.header("kinfold-reconciler"), Some(&*reconciler));
         let siblings = array_field(&explanation, "siblings");
         assert_eq!(siblings.len(), 3);
         let mut writers: Vec<&str> =
@@ -136,7 +137,7 @@ fn explains_merged_siblings() {
         assert!(summary.contains("3 siblings") && summary.contains("cart-union"), "{summary}");
         assert_matches_plain_read(node, &path, &explanation);
     }
-    // Fuel consumption is the same on every node.
+    // The merge must consume the same amount of WebAssembly fuel on every node.
     let fuel = |node: usize| explain(&cluster.nodes[node], &path, "")["fuel"].clone();
     assert_eq!(fuel(0), fuel(1));
 }
@@ -211,10 +212,10 @@ fn explains_failed_merge_with_reason_and_fuel() {
         }
         assert_eq!(array_field(&explanation, "siblings").len(), 2);
         assert_matches_plain_read(node, &path, &explanation);
-        let plain = node.http().get(&format!("{path}?{LONG_TIMEOUT_PARAM}"));
-        let reason = plain.header("kinfold-reconcile-error").expect("a reason");
+        let plain_read = node.http().get(&format!("{path}?{LONG_TIMEOUT_PARAM}"));
+        let reason = plain_read.header("kinfold-reconcile-error").expect("a reason");
         assert!(reason.contains(expected_reason), "{request}: {reason}");
-        assert_eq!(plain.header("kinfold-reconciler"), None);
+        assert_eq!(plain_read.header("kinfold-reconciler"), None);
     }
 }
 

@@ -101,7 +101,7 @@ fn separate_clusters_never_merge_and_unjoined_nodes_report_reason() {
     c.http().get("/healthz").assert_status(200);
     c.http().put("/v1/tables/made", "{}").assert_error(503, "not_ready");
 
-    // Once b has a peer, its stored membership takes precedence over a changed seed list.
+    // Once node b has a peer, b's stored membership takes precedence over a changed seed list.
     wait_until("b and e are one cluster", || {
         let has_joined = |node: &crate::common::Node| {
             node.readiness_error().is_none() && node.members() == ["b", "e"]
@@ -222,9 +222,9 @@ fn latest_table_change_wins_between_api_and_config_file() {
     wait_for_table(&cluster, "made", &json!({}));
 
     // Editing one node's config file overrides the API change.
-    let changed = TABLE_CONFIG.replace("= 100", "= 300");
+    let edited_config = TABLE_CONFIG.replace("= 100", "= 300");
     cluster.nodes[2].stop();
-    cluster.nodes[2].configure(&cluster.seeds(), &changed);
+    cluster.nodes[2].configure(&cluster.seeds(), &edited_config);
     cluster.nodes[2].start();
     wait_for_table(&cluster, "limited", &json!({"max_value_bytes": 300}));
     // Restarting the nodes whose files are unchanged does not revert the edit.
@@ -241,10 +241,11 @@ fn latest_table_change_wins_between_api_and_config_file() {
 #[test]
 fn config_file_edit_changes_only_edited_settings() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    let changed = json!({"w": 3, "max_siblings": 50, "reconciler": "lww"});
-    let request = Request::new(hyper::Method::PATCH, "/v1/tables/raw").body(changed.to_string());
+    let changed_settings = json!({"w": 3, "max_siblings": 50, "reconciler": "lww"});
+    let request =
+        Request::new(hyper::Method::PATCH, "/v1/tables/raw").body(changed_settings.to_string());
     cluster.client(0).send(request).assert_status(200);
-    wait_for_table(&cluster, "raw", &changed);
+    wait_for_table(&cluster, "raw", &changed_settings);
     cluster.client(0).put(&item_url("raw", "k"), "v").assert_status(204);
     // Every node logs the change, and the node that received it also logs the client's address.
     wait_until("the change is in the logs", || {
@@ -308,8 +309,11 @@ fn wait_for_members(cluster: &Cluster, names: &[&str]) {
             let view = node.try_cluster_status()?;
             let is_rebalanced = view["layout_version"] == view["layout_read"];
             let is_fully_replicated = names.len() < 3 || view["under_replicated"] == 0;
-            let up = node.live_member_count()?;
-            if node.members() == names && up == names.len() && is_rebalanced && is_fully_replicated
+            let live_count = node.live_member_count()?;
+            if node.members() == names
+                && live_count == names.len()
+                && is_rebalanced
+                && is_fully_replicated
             {
                 node.readiness_error().map_or(Ok(()), Err)
             } else {
@@ -423,20 +427,20 @@ fn no_request_fails_during_join_and_leave() {
             .map(|index| {
                 let (http, stop) = (cluster.client(index), &stop);
                 scope.spawn(move || {
-                    let mut written = 0;
+                    let mut write_count = 0;
                     while !stop.load(Ordering::Relaxed) {
-                        let path = item_url("raw", format!("c{index}-{written}"));
-                        http.put(&path, format!("{written}")).assert_status(204);
-                        // A fallback may have accepted the write for a slow primary, so a quorum
-                        // read can miss it. A read with `r=all` cannot.
+                        let path = item_url("raw", format!("c{index}-{write_count}"));
+                        http.put(&path, format!("{write_count}")).assert_status(204);
+                        // Repeat a read that finds nothing with `r=all`: a fallback node may have
+                        // accepted the write for a slow primary, so a quorum read can miss it.
                         let mut read = http.get(&path);
                         if read.status == 404 {
                             read = http.get(&format!("{path}?r=all"));
                         }
-                        assert_eq!(read.assert_status(200).text(), format!("{written}"));
-                        written += 1;
+                        assert_eq!(read.assert_status(200).text(), format!("{write_count}"));
+                        write_count += 1;
                     }
-                    written
+                    write_count
                 })
             })
             .collect();
@@ -447,9 +451,9 @@ fn no_request_fails_during_join_and_leave() {
         wait_for_members(&cluster, &["a", "b", "c"]);
         stop.store(true, Ordering::Relaxed);
         for (index, client) in clients.into_iter().enumerate() {
-            let written: u32 = client.join().expect("no request failed");
-            assert!(written > 0);
-            for number in 0..written {
+            let write_count: u32 = client.join().expect("no request failed");
+            assert!(write_count > 0);
+            for number in 0..write_count {
                 let path = item_url("raw", format!("c{index}-{number}"));
                 let read = cluster.client((index + 1) % 3).get(&path).assert_status(200).text();
                 assert_eq!(read, format!("{number}"));
@@ -458,7 +462,8 @@ fn no_request_fails_during_join_and_leave() {
     });
 }
 
-/// A node's config file can be older than the cluster's current table definitions.
+/// A wiped node must not overwrite the cluster's current table definitions with the outdated ones
+/// in its config file.
 #[test]
 fn wiped_node_does_not_reapply_stale_config() {
     let old_config =
@@ -476,14 +481,14 @@ fn wiped_node_does_not_reapply_stale_config() {
     cluster.client(0).send(remove_ttl).assert_status(200);
     cluster.client(0).delete("/v1/tables/gone?confirm=gone").assert_status(204);
 
-    let wiped = &cluster.nodes[2];
-    wiped.kill9();
-    wiped.wipe_data();
+    let wiped_node = &cluster.nodes[2];
+    wiped_node.kill9();
+    wiped_node.wipe_data();
     let new_config = format!("{old_config}[tables.late]\nexpire_after = \"1d\"\n");
-    wiped.configure(&cluster.seeds(), &new_config);
+    wiped_node.configure(&cluster.seeds(), &new_config);
     cluster.restart(2);
-    // The new table shows that the file has been processed, so any stale setting would have been
-    // applied by now.
+    // Wait for the new table `late`, which shows that the node has processed its config file. Then
+    // check that no outdated setting was applied.
     wait_until("the file was read", || table_ttl(0, "late") == Some(json!("1d")));
     assert_eq!(table_ttl(0, "raw"), Some(Value::Null));
     table(0, "gone").assert_error(404, "no_such_table");

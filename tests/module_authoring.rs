@@ -248,9 +248,9 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
         let result = workspace.run_cli(&put);
         (result.code == Some(0)).then_some(()).ok_or(result.stderr)
     });
-    let merged = r#"{"fig":["ann","bob"],"nut":["bob"]}"#;
+    let merged_value = r#"{"fig":["ann","bob"],"nut":["bob"]}"#;
     for node in 0..3 {
-        wait_for_value(&workspace, "things", node, merged, 2);
+        wait_for_value(&workspace, "things", node, merged_value, 2);
     }
 
     // Make the merge non-commutative: the last sibling in input order wins.
@@ -275,7 +275,7 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
         .assert_output_contains("fold(a, b)")
         .assert_error_contains("not lawful");
     // After the rejected push, the table still uses the previous module.
-    wait_for_value(&workspace, "things", 0, merged, 2);
+    wait_for_value(&workspace, "things", 0, merged_value, 2);
 
     // A syntax error prints cargo's output and one kinfold error line, and leaves the old module
     // file intact.
@@ -359,12 +359,12 @@ fn strict_type_template_rejects_invalid_operations() {
     workspace
         .run_cli_with_retries(&[&set[..], &["--reconciler", "till"]].concat())
         .assert_exit_code(0);
-    let operate =
+    let apply_operation =
         |operation: &str| workspace.run_cli_with_retries(&["op", "tills", "one", operation]);
-    assert_eq!(operate(r#"{"deposit":10}"#).assert_exit_code(0).stdout.trim(), "10");
-    assert_eq!(operate(r#"{"withdraw":7}"#).assert_exit_code(0).stdout.trim(), "3");
-    let forbidden = workspace.run_cli(&["op", "tills", "one", r#"{"withdraw":7}"#]);
-    forbidden.assert_exit_code(4).assert_error_contains("the purse holds 3 coins");
+    assert_eq!(apply_operation(r#"{"deposit":10}"#).assert_exit_code(0).stdout.trim(), "10");
+    assert_eq!(apply_operation(r#"{"withdraw":7}"#).assert_exit_code(0).stdout.trim(), "3");
+    let overdraft_output = workspace.run_cli(&["op", "tills", "one", r#"{"withdraw":7}"#]);
+    overdraft_output.assert_exit_code(4).assert_error_contains("the purse holds 3 coins");
     let view = workspace.run_cli(&["get", "tills", "one"]).assert_exit_code(0);
     assert_eq!(view.stdout.trim(), "3");
 }

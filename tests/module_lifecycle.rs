@@ -102,9 +102,9 @@ fn catalog_changes_require_majority() {
     upload(&cluster, 0, "mine", "test/misbehave.wasm");
     cluster.nodes[1].pause();
     cluster.nodes[2].pause();
-    let rejected = cluster.client(0).put("/v1/tables/t?timeout_ms=1000", "{}");
-    assert!(rejected.header("retry-after").is_some());
-    let detail = rejected.assert_error(503, "quorum_unmet");
+    let rejection = cluster.client(0).put("/v1/tables/t?timeout_ms=1000", "{}");
+    assert!(rejection.header("retry-after").is_some());
+    let detail = rejection.assert_error(503, "quorum_unmet");
     assert!(detail.contains("1 of the 2 nodes"), "{detail}");
     assert!(detail.contains("nothing was changed"), "{detail}");
     let other = "/v1/reconcilers/other?accept=unlawful&timeout_ms=1000";
@@ -131,18 +131,19 @@ fn catalog_changes_require_majority() {
 #[test]
 fn restarted_node_fetches_missed_module_version() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    let first = upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    let first_upload = upload(&cluster, 0, "mine", "test/misbehave.wasm");
     create_table(&cluster, 0, "wishes", &json!({"reconciler": "mine"}));
     let path = item_url("wishes", "k");
     write_siblings(&cluster, 0, &path, "x");
     assert_eq!(wait_for_merged_value(&cluster, 2, &path).0, "xx");
     cluster.nodes[2].kill9();
-    let second = upload(&cluster, 0, "mine", "test/misbehave.core.wasm");
-    assert_ne!(first["digest"], second["digest"]);
+    let second_upload = upload(&cluster, 0, "mine", "test/misbehave.core.wasm");
+    assert_ne!(first_upload["digest"], second_upload["digest"]);
     cluster.restart(2);
-    // While catching up, the node merges with the old or the new version, or returns siblings.
-    let second_reconciler = format!("mine@{}", second["digest"].as_str().expect("text"));
-    let first_reconciler = format!("mine@{}", first["digest"].as_str().expect("text"));
+    // While catching up, the node may merge with the old or the new module version, or return
+    // unmerged siblings.
+    let second_reconciler = format!("mine@{}", second_upload["digest"].as_str().expect("text"));
+    let first_reconciler = format!("mine@{}", first_upload["digest"].as_str().expect("text"));
     wait_until("the node merges with the new version", || {
         let reply = cluster.client(2).get(&path);
         match reply.status.as_u16() {
@@ -169,11 +170,11 @@ fn restarted_node_fetches_missed_module_version() {
 fn rollback_skips_pinned_tables_and_is_reversible() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let digest = |response: &Value| response["digest"].as_str().expect("a digest").to_owned();
-    let first = digest(&upload(&cluster, 0, "mine", "test/misbehave.wasm"));
-    let second = digest(&upload(&cluster, 1, "mine", "test/misbehave.core.wasm"));
+    let first_digest = digest(&upload(&cluster, 0, "mine", "test/misbehave.wasm"));
+    let second_digest = digest(&upload(&cluster, 1, "mine", "test/misbehave.core.wasm"));
     create_table(&cluster, 0, "follows", &json!({"reconciler": "mine"}));
-    let pin = json!({"reconciler": "mine", "reconciler_digest": second});
-    create_table(&cluster, 0, "pinned", &pin);
+    let pinned_definition = json!({"reconciler": "mine", "reconciler_digest": second_digest});
+    create_table(&cluster, 0, "pinned", &pinned_definition);
     let active_digest = |node: usize, table: &str| {
         let reply = cluster.client(node).get(&format!("/v1/tables/{table}"));
         let document = reply.assert_status(200).json_body();
@@ -184,27 +185,30 @@ fn rollback_skips_pinned_tables_and_is_reversible() {
         cluster.client(node).post(path, body.to_string())
     };
     let response = roll_back(2, &json!({})).assert_status(200).json_body();
-    assert_eq!(response["rolled_back"], json!({"from": second, "to": first, "changed": true}));
-    assert_eq!(active_digest(2, "follows"), Some(first.clone()));
-    assert_eq!(active_digest(2, "pinned"), Some(second.clone()));
+    assert_eq!(
+        response["rolled_back"],
+        json!({"from": second_digest, "to": first_digest, "changed": true})
+    );
+    assert_eq!(active_digest(2, "follows"), Some(first_digest.clone()));
+    assert_eq!(active_digest(2, "pinned"), Some(second_digest.clone()));
     // The rollback must survive the loss of the node that accepted it.
     cluster.nodes[2].kill9();
     cluster.nodes[2].wipe_data();
     for node in [0, 1] {
         wait_until("the other nodes have the rollback", || {
-            active_digest(node, "follows").as_ref() == Some(&first)
+            active_digest(node, "follows").as_ref() == Some(&first_digest)
         });
-        assert_eq!(active_digest(node, "pinned"), Some(second.clone()));
+        assert_eq!(active_digest(node, "pinned"), Some(second_digest.clone()));
     }
     let path = item_url("pinned", "k");
     write_siblings(&cluster, 0, &path, "y");
-    assert_eq!(wait_for_merged_value(&cluster, 1, &path).1, format!("mine@{second}"));
+    assert_eq!(wait_for_merged_value(&cluster, 1, &path).1, format!("mine@{second_digest}"));
     let path = item_url("follows", "k");
     write_siblings(&cluster, 0, &path, "y");
-    assert_eq!(wait_for_merged_value(&cluster, 1, &path).1, format!("mine@{first}"));
+    assert_eq!(wait_for_merged_value(&cluster, 1, &path).1, format!("mine@{first_digest}"));
 
     let document = module_status(&cluster, 0, "mine");
-    assert_eq!(document["previous"], second);
+    assert_eq!(document["previous"], second_digest);
     let history: Vec<(&Value, &Value)> = document["history"]
         .as_array()
         .expect("a history")
@@ -214,17 +218,17 @@ fn rollback_skips_pinned_tables_and_is_reversible() {
     let (uploaded, rolled_back) = (json!("uploaded"), json!("rolled back"));
     let (a, b, c) = (json!("a"), json!("b"), json!("c"));
     assert_eq!(history, [(&uploaded, &a), (&uploaded, &b), (&rolled_back, &c)]);
-    let pinned = document["versions"]
+    let pinned_version = document["versions"]
         .as_array()
         .expect("versions")
         .iter()
-        .find(|version| version["digest"] == second)
+        .find(|version| version["digest"] == second_digest)
         .expect("the second");
-    assert_eq!(pinned["pinned_by"], json!(["pinned"]));
-    let response = roll_back(0, &json!({"digest": second})).assert_status(200).json_body();
-    assert_eq!(response["digest"], second);
-    let unknown = json!({"digest": format!("sha256:{}", "0".repeat(64))});
-    roll_back(0, &unknown).assert_error(404, "no_such_reconciler");
+    assert_eq!(pinned_version["pinned_by"], json!(["pinned"]));
+    let response = roll_back(0, &json!({"digest": second_digest})).assert_status(200).json_body();
+    assert_eq!(response["digest"], second_digest);
+    let unknown_digest_body = json!({"digest": format!("sha256:{}", "0".repeat(64))});
+    roll_back(0, &unknown_digest_body).assert_error(404, "no_such_reconciler");
     let path = "/v1/reconcilers/lww/rollback";
     cluster.client(0).post(path, "{}").assert_error(409, "no_earlier_version");
 }
@@ -278,9 +282,9 @@ fn failing_item_does_not_affect_other_items() {
         let reply = cluster.client(0).get(&poison_item).assert_status(300);
         let reason = reply.header("kinfold-reconcile-error").expect("a reason");
         assert!(reason.contains("ran out of fuel"), "{reason}");
-        let healthy = item_url("t", format!("k{round}"));
-        write_siblings(&cluster, 0, &healthy, "x");
-        assert_eq!(wait_for_merged_value(&cluster, 0, &healthy).0, "xx");
+        let healthy_item = item_url("t", format!("k{round}"));
+        write_siblings(&cluster, 0, &healthy_item, "x");
+        assert_eq!(wait_for_merged_value(&cluster, 0, &healthy_item).0, "xx");
     }
     let health = &module_status(&cluster, 0, "mine")["health"];
     assert_eq!(health["quarantined_since"], Value::Null);
@@ -308,19 +312,20 @@ fn failing_module_is_quarantined_until_probe_or_rollback() {
     for number in 0..16 {
         write_siblings(&cluster, 0, &item_url("t", format!("bad{number}")), "trap");
     }
-    let quarantined =
+    let is_quarantined =
         || module_status(&cluster, 0, "mine")["health"]["quarantined_since"].is_string();
     for number in 0..16 {
         cluster.client(0).get(&item_url("t", format!("bad{number}"))).assert_status(300);
     }
-    assert!(quarantined());
+    assert!(is_quarantined());
     let gauge = "kinfold_reconciler_quarantined{name=\"mine\"}";
     assert_eq!(metric(&cluster, 0, gauge), 1.0);
     let healthy_item = item_url("t", "good");
     // Writes are still accepted during quarantine.
     write_siblings(&cluster, 0, &healthy_item, "x");
     let before = metric(&cluster, 0, "kinfold_reconciler_runs_total{name=\"mine\"}");
-    // Read two items, because one of the reads may be let through as a probe.
+    // Read two items, because the node may let one read run the quarantined module to probe for
+    // recovery.
     let reason = ["bad3", "bad4"].map(|key| {
         let reply = cluster.client(0).get(&item_url("t", key)).assert_status(300);
         let reason = reply.header("kinfold-reconcile-error");
@@ -330,11 +335,12 @@ fn failing_module_is_quarantined_until_probe_or_rollback() {
     let after = metric(&cluster, 0, "kinfold_reconciler_runs_total{name=\"mine\"}");
     assert!(after <= before + 1.0, "one probe at most: {before}, then {after}");
 
-    // Periodic probes on healthy items end the quarantine automatically.
+    // The node periodically retries the quarantined module. Successful merges end the quarantine
+    // automatically.
     wait_until("probes have ended the quarantine", || {
         std::thread::sleep(Duration::from_millis(20));
         cluster.client(0).get(&healthy_item);
-        !quarantined()
+        !is_quarantined()
     });
     assert_eq!(cluster.client(0).get(&healthy_item).assert_status(200).text(), "xx");
     assert_eq!(metric(&cluster, 0, gauge), 0.0);
@@ -344,7 +350,7 @@ fn failing_module_is_quarantined_until_probe_or_rollback() {
         for number in 0..16 {
             cluster.client(0).get(&item_url("t", format!("bad{number}")));
         }
-        quarantined()
+        is_quarantined()
     });
     let path = "/v1/reconcilers/mine/rollback?timeout_ms=60000";
     let response = cluster.client(0).post(path, "{}").assert_status(200).json_body();

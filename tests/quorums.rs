@@ -19,7 +19,7 @@ fn run_client(
     cluster: &Cluster,
     nodes: [usize; 2],
     label: &str,
-    completed: &AtomicUsize,
+    completed_rounds: &AtomicUsize,
     stop: &AtomicBool,
 ) {
     let mut round = 0;
@@ -30,11 +30,14 @@ fn run_client(
         let token =
             cluster.client(first_node).put(&path, value.clone()).assert_status(204).context_token();
         assert_eq!(cluster.client(other).get(&path).assert_status(200).text(), value);
-        let newer = format!("{value} again");
-        cluster.client(other).put_with_context(&path, newer.clone(), &token).assert_status(204);
-        assert_eq!(cluster.client(first_node).get(&path).assert_status(200).text(), newer);
+        let updated_value = format!("{value} again");
+        cluster
+            .client(other)
+            .put_with_context(&path, updated_value.clone(), &token)
+            .assert_status(204);
+        assert_eq!(cluster.client(first_node).get(&path).assert_status(200).text(), updated_value);
         round += 1;
-        completed.fetch_add(1, Ordering::Relaxed);
+        completed_rounds.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -42,72 +45,73 @@ fn run_client(
 fn all_requests_succeed_with_one_node_down() {
     let cluster = start_cluster(3);
     // Kill each node in turn, including the one that bootstrapped the cluster.
-    for (iteration, dead) in [2, 0, 1].into_iter().enumerate() {
-        let alive = [(dead + 1) % 3, (dead + 2) % 3];
+    for (iteration, dead_node) in [2, 0, 1].into_iter().enumerate() {
+        let live_nodes = [(dead_node + 1) % 3, (dead_node + 2) % 3];
         let label = format!("turn{iteration}");
         let updated_item = item_url("raw", format!("{label}-kept"));
         let deleted_item = item_url("raw", format!("{label}-gone"));
         let deleted_context = cluster
-            .client(dead)
+            .client(dead_node)
             .put(&format!("{deleted_item}?w=all"), "gone")
             .assert_status(204)
             .context_token();
         let updated_context = cluster
-            .client(dead)
+            .client(dead_node)
             .put(&format!("{updated_item}?w=all"), "old")
             .assert_status(204)
             .context_token();
 
-        let (completed, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let (completed_rounds, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
         let before = thread::scope(|scope| {
             for writer in 0..3 {
-                let (cluster, completed, stop) = (&cluster, &completed, &stop);
+                let (cluster, completed_rounds, stop) = (&cluster, &completed_rounds, &stop);
                 let label = format!("{label}-{writer}");
                 scope.spawn(move || {
                     // If one writer panics, stop the others.
                     let _stop = StopOnDrop(stop);
-                    run_client(cluster, alive, &label, completed, stop);
+                    run_client(cluster, live_nodes, &label, completed_rounds, stop);
                 });
             }
             let wait_for_requests = |count: usize| {
-                let target = completed.load(Ordering::Relaxed) + count;
+                let target = completed_rounds.load(Ordering::Relaxed) + count;
                 wait_until("more requests complete", || {
-                    stop.load(Ordering::Relaxed) || completed.load(Ordering::Relaxed) >= target
+                    stop.load(Ordering::Relaxed)
+                        || completed_rounds.load(Ordering::Relaxed) >= target
                 });
             };
             wait_for_requests(10);
-            cluster.nodes[dead].kill9();
-            let before = completed.load(Ordering::Relaxed);
+            cluster.nodes[dead_node].kill9();
+            let before = completed_rounds.load(Ordering::Relaxed);
             // Even the first request after the kill must succeed.
             cluster
-                .client(alive[0])
+                .client(live_nodes[0])
                 .put_with_context(&updated_item, "new", &updated_context)
                 .assert_status(204);
             assert_eq!(
-                cluster.client(alive[1]).get(&updated_item).assert_status(200).text(),
+                cluster.client(live_nodes[1]).get(&updated_item).assert_status(200).text(),
                 "new"
             );
             let request = Request::delete(&deleted_item).context(&deleted_context).unwrap();
-            cluster.client(alive[1]).send(request).assert_status(204);
+            cluster.client(live_nodes[1]).send(request).assert_status(204);
             wait_for_requests(60);
             stop.store(true, Ordering::Relaxed);
             before
         });
-        assert!(completed.load(Ordering::Relaxed) >= before + 60);
+        assert!(completed_rounds.load(Ordering::Relaxed) >= before + 60);
 
-        let hint_count: u64 = alive
+        let hint_count: u64 = live_nodes
             .iter()
             .flat_map(|&node| cluster.nodes[node].hints())
             .map(|(_, hint_count)| hint_count)
             .sum();
         assert!(hint_count > 0, "hints must be stored for the dead node");
-        cluster.restart(dead);
+        cluster.restart(dead_node);
         cluster.wait_no_hints();
         // Kill the other nodes, so that reads show only the restarted node's own data.
-        for node in alive {
+        for node in live_nodes {
             cluster.nodes[node].kill9();
         }
-        let sole_node = cluster.client(dead);
+        let sole_node = cluster.client(dead_node);
         assert_eq!(sole_node.get(&format!("{updated_item}?r=1")).assert_status(200).text(), "new");
         sole_node.get(&format!("{deleted_item}?r=1")).assert_error(404, "not_found");
         for writer in 0..3 {
@@ -126,11 +130,11 @@ fn all_requests_succeed_with_one_node_down() {
             }
             assert!(item_count > 0);
         }
-        for node in alive {
+        for node in live_nodes {
             cluster.nodes[node].start();
         }
         assert!(cluster.wait_healthy());
-        let response = cluster.client(alive[0]).get(&format!("{deleted_item}?r=all"));
+        let response = cluster.client(live_nodes[0]).get(&format!("{deleted_item}?r=all"));
         response.assert_error(404, "not_found");
     }
 }
@@ -138,8 +142,8 @@ fn all_requests_succeed_with_one_node_down() {
 #[test]
 fn only_quorum_of_one_succeeds_with_two_nodes_down() {
     let cluster = start_cluster(3);
-    let old = item_url("raw", "old");
-    cluster.client(1).put(&format!("{old}?w=all"), "old").assert_status(204);
+    let existing_item = item_url("raw", "old");
+    cluster.client(1).put(&format!("{existing_item}?w=all"), "old").assert_status(204);
     cluster.nodes[1].kill9();
     cluster.nodes[2].kill9();
     let survivor = cluster.client(0);
@@ -149,7 +153,7 @@ fn only_quorum_of_one_succeeds_with_two_nodes_down() {
         survivor.put(&format!("{path}?w=1"), "one").assert_status(204);
         survivor.put(&format!("{path}-strict?w=1&quorum=strict"), "one").assert_status(204);
         assert_eq!(survivor.get(&format!("{path}?r=1")).assert_status(200).text(), "one");
-        assert_eq!(survivor.get(&format!("{old}?r=1")).assert_status(200).text(), "old");
+        assert_eq!(survivor.get(&format!("{existing_item}?r=1")).assert_status(200).text(), "old");
 
         let quorum_item = item_url("raw", format!("two-{round}"));
         for query in ["", "?w=2", "?w=all", "?quorum=strict"] {
@@ -169,8 +173,8 @@ fn only_quorum_of_one_succeeds_with_two_nodes_down() {
     }
     // A delete without a context needs a read quorum first, so it only succeeds with `r=1` and
     // `w=1`.
-    survivor.delete(&old).assert_error(503, "quorum_unmet");
-    survivor.delete(&format!("{old}?r=1&w=1")).assert_status(204);
+    survivor.delete(&existing_item).assert_error(503, "quorum_unmet");
+    survivor.delete(&format!("{existing_item}?r=1&w=1")).assert_status(204);
 
     for node in [1, 2] {
         cluster.nodes[node].start();
@@ -188,7 +192,7 @@ fn only_quorum_of_one_succeeds_with_two_nodes_down() {
             // The four writes that returned 504 were stored anyway, as siblings.
             assert_eq!(http.siblings(&item_url("raw", format!("two-{round}"))).len(), 4);
         }
-        http.get(&old).assert_error(404, "not_found");
+        http.get(&existing_item).assert_error(404, "not_found");
     }
 }
 
@@ -208,19 +212,19 @@ fn find_item_with_primary(cluster: &Cluster, primary: usize, label: &str) -> (St
 fn fallback_accepts_writes_for_dead_primary_and_hands_off() {
     let cluster = start_cluster(5);
     let (path, preference) = find_item_with_primary(&cluster, 4, "handed");
-    let (dead, fallback, non_replica) = (preference[0], preference[3], preference[4]);
+    let (dead_node, fallback, non_replica) = (preference[0], preference[3], preference[4]);
     let context = cluster
         .client(non_replica)
         .put(&format!("{path}?w=all"), "before")
         .assert_status(204)
         .context_token();
-    cluster.nodes[dead].kill9();
+    cluster.nodes[dead_node].kill9();
     // `w=all` succeeds immediately, because a fallback replaces the dead primary.
     let request = Request::put(format!("{path}?w=all"), "soon").context(&context).unwrap();
     let context = cluster.client(preference[1]).send(request).assert_status(204).context_token();
-    // Also write through a non-replica. Wait until it has detected the failure, because a forwarded
-    // write that may have arrived is not retried.
-    cluster.wait_for_peer_status(non_replica, dead, false);
+    // Also write through a node that is not a replica. First wait until that node marks the primary
+    // as down, because a forwarded write with an unknown outcome is not retried.
+    cluster.wait_for_peer_status(non_replica, dead_node, false);
     let request = Request::put(format!("{path}?w=all"), "meanwhile").context(&context).unwrap();
     cluster.client(non_replica).send(request).assert_status(204);
     for node in [fallback, non_replica, preference[1]] {
@@ -237,7 +241,7 @@ fn fallback_accepts_writes_for_dead_primary_and_hands_off() {
         .client(non_replica)
         .get(&format!("{path}?r=all&quorum=strict"))
         .assert_error(503, "quorum_unmet");
-    let dead_name = &cluster.nodes[dead].name;
+    let dead_name = &cluster.nodes[dead_node].name;
     wait_until("the fallback holds a hint", || {
         cluster.nodes[fallback].hints().contains_key(dead_name)
     });
@@ -250,23 +254,23 @@ fn fallback_accepts_writes_for_dead_primary_and_hands_off() {
         cluster.client(node).put(&format!("{path}?w=all"), path.clone()).assert_status(204);
     }
 
-    cluster.nodes[dead].start();
-    cluster.nodes[dead].wait_ready();
+    cluster.nodes[dead_node].start();
+    cluster.nodes[dead_node].wait_ready();
     cluster.wait_no_hints();
     // After hinted handoff, the restarted node alone has every item for which it is a primary.
     for node in 0..5 {
-        if node != dead {
+        if node != dead_node {
             cluster.nodes[node].kill9();
         }
     }
-    let sole_node = cluster.client(dead);
+    let sole_node = cluster.client(dead_node);
     assert_eq!(
         values(&sole_node.get(&format!("{path}?r=1&siblings=true")).assert_status(200).siblings()),
         [&b"meanwhile"[..], b"v"]
     );
     let mut primary_item_count = 0;
     for (number, path) in paths.iter().enumerate() {
-        if cluster.preference_list("raw", &format!("many-{number}"))[..3].contains(&dead) {
+        if cluster.preference_list("raw", &format!("many-{number}"))[..3].contains(&dead_node) {
             assert_eq!(
                 sole_node.get(&format!("{path}?r=1&quorum=strict")).assert_status(200).text(),
                 *path
@@ -281,14 +285,14 @@ fn fallback_accepts_writes_for_dead_primary_and_hands_off() {
 fn paused_node_only_blocks_strict_quorums() {
     let cluster = start_cluster(4);
     let (path, preference) = find_item_with_primary(&cluster, 3, "paused");
-    let (paused, other) = (preference[0], preference[1]);
+    let (paused_node, other) = (preference[0], preference[1]);
     let token = cluster
         .client(other)
         .put(&format!("{path}?w=all"), "before")
         .assert_status(204)
         .context_token();
     // A paused node keeps its connections open, so only a timeout reveals the failure.
-    cluster.nodes[paused].pause();
+    cluster.nodes[paused_node].pause();
     let detail = cluster
         .client(other)
         .put(&format!("{path}?w=all&quorum=strict&timeout_ms=2500"), "strict")
@@ -300,10 +304,10 @@ fn paused_node_only_blocks_strict_quorums() {
     let read = cluster.client(other).get(&format!("{path}?r=all&siblings=true")).assert_status(200);
     assert_eq!(values(&read.siblings()), [&b"after"[..], b"strict"]);
 
-    cluster.nodes[paused].resume();
+    cluster.nodes[paused_node].resume();
     eventually("the paused node has caught up", || {
         let reply =
-            cluster.client(paused).try_send(Request::get(format!("{path}?r=1&siblings=true")));
+            cluster.client(paused_node).try_send(Request::get(format!("{path}?r=1&siblings=true")));
         let reply = reply.map_err(|error| error.to_string())?;
         if reply.status != 200 {
             return Err(format!("{}: {}", reply.status, reply.problem().detail));

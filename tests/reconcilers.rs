@@ -44,7 +44,8 @@ fn read_module(name: &str) -> Vec<u8> {
     fs::read(dir.join(name)).expect("a prebuilt module")
 }
 
-/// Uploads the `misbehave` test module under `name`. An item's value selects how that module fails.
+/// Uploads the `misbehave` test module under `name`. The module treats an item's value as a
+/// command, for example `trap` or `spin`.
 fn upload_misbehave(cluster: &Cluster, node: usize, name: &str) -> Value {
     let path = format!("/v1/reconcilers/{name}?accept=unlawful&timeout_ms=60000");
     cluster
@@ -110,8 +111,9 @@ fn rejected_values_do_not_quarantine_module() {
         let reason = response.header("kinfold-reconcile-error").expect("a reason");
         assert!(reason.starts_with("refused: "), "{reason}");
     }
-    let healthy = write_siblings("healthy", r#"{"apple":1}"#, r#"{"pear":1}"#).assert_status(200);
-    assert_eq!(healthy.json_body(), json!({"apple": 1, "pear": 1}));
+    let healthy_response =
+        write_siblings("healthy", r#"{"apple":1}"#, r#"{"pear":1}"#).assert_status(200);
+    assert_eq!(healthy_response.json_body(), json!({"apple": 1, "pear": 1}));
     let health = http.get("/v1/reconcilers/cart-union").assert_status(200).json_body();
     assert_eq!(health["health"]["quarantined_since"], Value::Null);
     assert!(health["health"]["refusals"].as_u64() >= Some(20), "{health}");
@@ -141,7 +143,7 @@ fn an_unlawful_module_is_rejected_with_a_counterexample() {
     assert_eq!(upload["laws"]["verdict"], "unlawful");
     let repeated_upload = cluster.client(0).put(path, bytes.clone()).assert_status(200).json_body();
     assert_eq!(repeated_upload["digest"], upload["digest"]);
-    // Every node reports the module as unlawful.
+    // Every node reports that the module violates the merge laws.
     for node in &cluster.nodes {
         assert_eq!(wait_for_module(node.http(), "lawless"), bytes);
         let module_info = node.http().get("/v1/reconcilers/lawless").assert_status(200).json_body();
@@ -174,10 +176,10 @@ fn lawful_component_and_core_module_are_accepted() {
     let builtin = cluster.client(1).get("/v1/reconcilers/lww").assert_status(200).json_body();
     assert_eq!(upload["digest"], builtin["digest"], "identical bytes must have the same digest");
 
-    let core = read_module("test/misbehave.core.wasm");
+    let core_module = read_module("test/misbehave.core.wasm");
     let path = "/v1/reconcilers/core?accept=unlawful&timeout_ms=60000";
-    let upload = cluster.client(1).put(path, core.clone()).assert_status(201).json_body();
-    assert_eq!(upload["size_bytes"], core.len(), "the size must be that of the upload");
+    let upload = cluster.client(1).put(path, core_module.clone()).assert_status(201).json_body();
+    assert_eq!(upload["size_bytes"], core_module.len(), "the size must be that of the upload");
     create_table(&cluster, 1, "cored", "core");
     let path = item_url("cored", "k");
     cluster.client(0).put(&path, "x").assert_status(204);
@@ -190,15 +192,16 @@ fn module_failure_affects_only_its_request() {
     let cluster = shared_cluster();
     upload_misbehave(&cluster, 0, "misbehave");
     create_table(&cluster, 0, "wild", "misbehave");
-    // Write the same command twice, because the module obeys whichever sibling comes first.
+    // Create two siblings with the same command as their value, because the `misbehave` module
+    // executes the command in whichever sibling comes first.
     let write_siblings = |request: &'static str| {
         let path = item_url("wild", request);
         cluster.client(0).put(&path, request).assert_status(204);
         cluster.client(1).put(&path, request).assert_status(204);
         path
     };
-    let deleted = write_siblings("delete");
-    cluster.client(2).get(&deleted).assert_status(404).context_token();
+    let deleted_item = write_siblings("delete");
+    cluster.client(2).get(&deleted_item).assert_status(404).context_token();
     let stateful_item = write_siblings("remember");
     for _ in 0..3 {
         assert_eq!(
@@ -212,7 +215,8 @@ fn module_failure_affects_only_its_request() {
     cluster.client(0).put(&single_value_item, "trap").assert_status(204);
     assert_eq!(cluster.client(1).get(&single_value_item).assert_status(200).text(), "trap");
 
-    // The error details of a failed merge are covered by the `explain` tests.
+    // A merge that traps returns the siblings, which the client can then overwrite. The `explain`
+    // tests cover the error details.
     let context = cluster.client(2).get(&write_siblings("trap")).assert_status(300).context_token();
     let path = item_url("wild", "trap");
     cluster.client(2).put_with_context(&path, "settled", &context).assert_status(204);
@@ -256,13 +260,13 @@ fn a_remove_sees_every_acknowledged_add() {
     let path = item_url("carts", "seen");
     for round in 0..30 {
         let product = format!("thing-{round}");
-        let added = cluster
+        let cart_after_add = cluster
             .client(round % 3)
             .apply_operation(&path, json!({"add": product, "quantity": 2}));
-        assert_eq!(added, json!({&product: 2}));
-        let removed =
+        assert_eq!(cart_after_add, json!({&product: 2}));
+        let cart_after_remove =
             cluster.client((round + 1) % 3).apply_operation(&path, json!({"remove": product}));
-        assert_eq!(removed, json!({}));
+        assert_eq!(cart_after_remove, json!({}));
         assert_eq!(
             cluster.client((round + 2) % 3).get(&path).assert_status(200).json_body(),
             json!({})
@@ -287,10 +291,10 @@ fn concurrent_operations_are_each_applied_once() {
     thread::scope(|scope| {
         for node in 0..3 {
             let (cluster, counter, cart) = (&cluster, &counter, &cart);
-            for step in [3, -1] {
+            for increment in [3, -1] {
                 scope.spawn(move || {
                     for _ in 0..OPS_PER_THREAD {
-                        cluster.client(node).apply_operation(counter, json!({"add": step}));
+                        cluster.client(node).apply_operation(counter, json!({"add": increment}));
                     }
                 });
             }

@@ -34,7 +34,7 @@ fn shared_cluster() -> ClusterHandle {
     CLUSTER.get(|| Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG)))
 }
 
-fn operation(path: &str, operation: Value, context: &str) -> Request {
+fn operation_request(path: &str, operation: Value, context: &str) -> Request {
     let request = Request::post(format!("{path}/operations"), operation.to_string());
     with_header(request, "kinfold-context", context)
 }
@@ -52,16 +52,17 @@ fn repeated_concurrent_saves_preserve_both_users_edits() {
     assert_eq!(start.header("content-type"), Some("text/plain; charset=utf-8"));
     let (mut top, mut bottom) = (String::new(), String::new());
     let mut contexts = [start.context_token(), start.context_token()];
-    // Interleave more saves than the context token of an ordinary write can list.
+    // Alternate 70 saves between two users, which creates more gaps in each user's causal context
+    // than an ordinary write's token can encode.
     for number in 0..70 {
         top += &format!("a{number}\n");
         bottom += &format!("b{number}\n");
-        for (edited, context) in
+        for (edited_value, context) in
             [format!("{top}tea\n"), format!("tea\n{bottom}")].into_iter().zip(&mut contexts)
         {
             *context = cluster
                 .client(1)
-                .put_with_context(&path, edited, context)
+                .put_with_context(&path, edited_value, context)
                 .assert_status(204)
                 .context_token();
         }
@@ -82,17 +83,18 @@ fn repeated_concurrent_saves_preserve_both_users_edits() {
 #[test]
 fn edit_positions_refer_to_version_in_context() {
     let (cluster, path) = (shared_cluster(), item_url("notes", "typed"));
-    let old = cluster.client(0).put(&path, "añ fox").assert_status(204).context_token();
+    let old_context = cluster.client(0).put(&path, "añ fox").assert_status(204).context_token();
     let first = json!({"at": 0, "insert": "Look: "}).to_string();
     cluster.client(1).post(&format!("{path}/operations"), first).assert_status(200);
 
-    let insert = operation(&path, json!({"at": 3, "insert": "old"}), &old);
+    let insert = operation_request(&path, json!({"at": 3, "insert": "old"}), &old_context);
     let own_edit =
         cluster.client(2).send(with_header(insert, "prefer", "return=minimal")).assert_status(204);
-    let insert = operation(&path, json!({"at": 6, "insert": " "}), &own_edit.context_token());
+    let insert =
+        operation_request(&path, json!({"at": 6, "insert": " "}), &own_edit.context_token());
     assert_eq!(cluster.client(0).send(insert).assert_status(200).text(), "Look: añ old fox");
 
-    let out_of_range = operation(&path, json!({"at": 7, "delete": 1}), &old);
+    let out_of_range = operation_request(&path, json!({"at": 7, "delete": 1}), &old_context);
     let rejection = cluster.client(0).send(out_of_range).assert_error(400, "bad_operation");
     assert!(rejection.contains("there are 6 code points"), "{rejection}");
     let rejection =
@@ -122,18 +124,18 @@ fn retried_save_is_applied_once() {
 #[test]
 fn text_survives_context_truncation() {
     let (cluster, path) = (shared_cluster(), item_url("forgetful", "long"));
-    let oldest = cluster.client(0).put(&path, "start").assert_status(204).context_token();
+    let oldest_context = cluster.client(0).put(&path, "start").assert_status(204).context_token();
     for node in [1, 2, 0, 1] {
         let current = read(&cluster, &path);
-        let edited = format!("{} {node}", current.text());
+        let edited_value = format!("{} {node}", current.text());
         cluster
             .client(node)
-            .put_with_context(&path, edited, &current.context_token())
+            .put_with_context(&path, edited_value, &current.context_token())
             .assert_status(204);
     }
     let rejection = cluster
         .client(0)
-        .put_with_context(&path, "start!", &oldest)
+        .put_with_context(&path, "start!", &oldest_context)
         .assert_error(400, "bad_operation");
     assert!(rejection.contains("read the item again"), "{rejection}");
     assert_eq!(read(&cluster, &path).text(), "start 1 2 0 1");
@@ -147,16 +149,15 @@ fn list_merges_move_with_batched_save() {
         .put(&path, r#"["wash", {"buy": 1}, "rest"]"#)
         .assert_status(204)
         .context_token();
-    let move_request = operation(&path, json!({"at": 2, "move": 1, "to": 0}), &start);
+    let move_request = operation_request(&path, json!({"at": 2, "move": 1, "to": 0}), &start);
     cluster.client(1).send(move_request).assert_status(200);
-    let edited = json!(["wash", "rest", {"buy": 1}, "cook"]);
-    let put =
-        json!({"table": "plans", "partition_key": "today", "value": edited, "context": start});
+    let edited_value = json!(["wash", "rest", {"buy": 1}, "cook"]);
+    let put = json!({"table": "plans", "partition_key": "today", "value": edited_value, "context": start});
     let batch = json!({"requests": [{"put": put}]}).to_string();
     cluster.client(2).post("/v1/batch", batch).assert_status(200);
-    let merged = read(&cluster, &path).json_body();
+    let merged_list = read(&cluster, &path).json_body();
     let mut values: Vec<String> =
-        merged.as_array().expect("a list").iter().map(Value::to_string).collect();
+        merged_list.as_array().expect("a list").iter().map(Value::to_string).collect();
     assert_eq!(values.pop().as_deref(), Some("\"cook\""));
     values.sort();
     assert_eq!(values, ["\"rest\"", "\"wash\"", "{\"buy\":1}"], "each once");
@@ -165,13 +166,13 @@ fn list_merges_move_with_batched_save() {
 #[test]
 fn a_strict_text_takes_operations_only() {
     let (cluster, path) = (shared_cluster(), item_url("minutes", "one"));
-    let operate =
+    let post_operation =
         |body: Value| cluster.client(0).post(&format!("{path}/operations"), body.to_string());
     wait_until("a leader is elected", || cluster.client(0).get(&path).status.as_u16() == 404);
-    operate(json!({"insert": "ac"})).assert_status(200);
-    assert_eq!(operate(json!({"at": 1, "insert": "b"})).assert_status(200).text(), "abc");
-    operate(json!({"at": 9, "insert": "b"})).assert_error(409, "operation_refused");
-    operate(json!({"at": 9})).assert_error(400, "bad_operation");
+    post_operation(json!({"insert": "ac"})).assert_status(200);
+    assert_eq!(post_operation(json!({"at": 1, "insert": "b"})).assert_status(200).text(), "abc");
+    post_operation(json!({"at": 9, "insert": "b"})).assert_error(409, "operation_refused");
+    post_operation(json!({"at": 9})).assert_error(400, "bad_operation");
     cluster.client(0).put(&path, "abcd").assert_error(405, "operations_only");
 }
 

@@ -52,8 +52,8 @@ impl BackgroundWork {
         }
     }
 
-    /// Returns the factor applied to `--seconds`. Tombstone GC checks each tombstone three times,
-    /// ten seconds apart, before purging it, and the measurement must cover all of that.
+    /// Returns the factor by which to lengthen the measurement. Tombstone GC needs longer, because
+    /// it checks each tombstone three times, ten seconds apart.
     pub fn duration_multiplier(self) -> u64 {
         match self {
             BackgroundWork::Reaping => 8,
@@ -61,8 +61,8 @@ impl BackgroundWork {
         }
     }
 
-    /// Returns the number of items to load. For tombstone GC it is capped, so that a full scan
-    /// takes less than the ten-second interval.
+    /// Returns the number of items to load. The number is capped for tombstone GC, so that a full
+    /// row scan fits in the ten-second anti-entropy interval.
     pub fn key_count(self, requested: u64) -> u64 {
         match self {
             BackgroundWork::Reaping => requested.min(50_000),
@@ -71,7 +71,7 @@ impl BackgroundWork {
     }
 
     /// Returns true if the work is caused by a client exceeding its rate limit.
-    pub fn is_greedy(self) -> bool {
+    pub fn exceeds_rate_limit(self) -> bool {
         matches!(self, BackgroundWork::Greedy | BackgroundWork::GreedyEverywhere)
     }
 

@@ -141,8 +141,8 @@ impl Servers {
 
     /// Returns the current and the peak resident memory of each process, in bytes.
     pub fn memory_bytes(&self) -> anyhow::Result<(Vec<u64>, Vec<u64>)> {
-        let mut current = Vec::new();
-        let mut peak = Vec::new();
+        let mut current_rss = Vec::new();
+        let mut peak_rss = Vec::new();
         for child in &self.children {
             let status = std::fs::read_to_string(format!("/proc/{}/status", child.id()))?;
             let read_field = |name: &str| {
@@ -153,10 +153,10 @@ impl Servers {
                     .map(|kib| kib << 10)
                     .context("a number")
             };
-            current.push(read_field("VmRSS:")?);
-            peak.push(read_field("VmHWM:")?);
+            current_rss.push(read_field("VmRSS:")?);
+            peak_rss.push(read_field("VmHWM:")?);
         }
-        Ok((current, peak))
+        Ok((current_rss, peak_rss))
     }
 
     /// Returns the total user and system CPU time of all server processes, in seconds.
@@ -184,9 +184,9 @@ async fn is_ready(address: &str) -> anyhow::Result<bool> {
         }
     }
     let view: Value = client.get("/v1/cluster").await?.json()?;
-    let up = |member: &&Value| member["up"] == true && member["status"] == "up";
+    let is_up = |member: &&Value| member["up"] == true && member["status"] == "up";
     let members = view["members"].as_array().context("members")?;
-    Ok(members.iter().filter(up).count() >= NODE_NAMES.len() && view["under_replicated"] == 0)
+    Ok(members.iter().filter(is_up).count() >= NODE_NAMES.len() && view["under_replicated"] == 0)
 }
 
 /// A keep-alive HTTP/1.1 connection to a node.

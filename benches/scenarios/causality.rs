@@ -16,12 +16,12 @@ pub fn scenarios() -> Vec<Scenario> {
     for siblings in SIBLING_COUNTS {
         let local = concurrent_siblings(0..siblings, SMALL_VALUE_BYTES);
         // A remote state with one write that supersedes all local siblings.
-        let mut newer = local.clone();
-        newer.put(local.context(), dot(7, 1), version(SMALL_VALUE_BYTES));
+        let mut superseding_set = local.clone();
+        superseding_set.put(local.context(), dot(7, 1), version(SMALL_VALUE_BYTES));
         // A remote state with the same number of siblings, all concurrent with the local ones.
-        let concurrent = concurrent_siblings(siblings..2 * siblings, SMALL_VALUE_BYTES);
+        let concurrent_set = concurrent_siblings(siblings..2 * siblings, SMALL_VALUE_BYTES);
         for (label, remote) in
-            [("equal", local.clone()), ("newer", newer), ("concurrent", concurrent)]
+            [("equal", local.clone()), ("newer", superseding_set), ("concurrent", concurrent_set)]
         {
             let name = format!("sync/{siblings} siblings, {label}");
             scenarios.push(sync_scenario(name, local.clone(), remote));

@@ -62,7 +62,7 @@ pub fn scenarios() -> Vec<Scenario> {
     let connect = || InMemoryConnection::with_node(|_| {}, AccessControl::default());
     let mut scenarios = vec![put_scenario(name("api", "put"), connect())];
     let mut connection = connect();
-    for (label, request) in [("put", put_request(1, "")), ("get", get_request(1, ""))] {
+    for (label, request) in [("put", build_put_request(1, "")), ("get", build_get_request(1, ""))] {
         let response = connection.send_and_parse(&request);
         let baseline = InMemoryConnection::new(|_, socket| serve_canned_response(response, socket));
         scenarios.push(repeated_request_scenario(
@@ -71,26 +71,30 @@ pub fn scenarios() -> Vec<Scenario> {
             request,
         ));
     }
-    scenarios.push(repeated_request_scenario(name("api", "get"), connection, get_request(1, "")));
+    scenarios.push(repeated_request_scenario(
+        name("api", "get"),
+        connection,
+        build_get_request(1, ""),
+    ));
     // Measure the cost of authenticating and of rejecting an access key.
-    let key = add_keys(&mut Catalog::default()).reveal();
+    let key = add_access_keys(&mut Catalog::default()).reveal();
     for (label, presented_key) in [("with a key", &*key), ("refused", "none")] {
         let init_catalog = |catalog: &mut Catalog| {
-            add_keys(catalog);
+            add_access_keys(catalog);
         };
-        let guard = AccessControl { mode: AuthMode::Enforce, ..AccessControl::default() };
-        let mut connection = InMemoryConnection::with_node(init_catalog, guard);
+        let access_control = AccessControl { mode: AuthMode::Enforce, ..AccessControl::default() };
+        let mut connection = InMemoryConnection::with_node(init_catalog, access_control);
         let header = |key: &str| format!("Authorization: Bearer {key}\r\n");
-        connection.send_and_parse(&put_request(1, &header(&key)));
-        let request = get_request(1, &header(presented_key));
+        connection.send_and_parse(&build_put_request(1, &header(&key)));
+        let request = build_get_request(1, &header(presented_key));
         scenarios.push(repeated_request_scenario(format!("api/get {label}"), connection, request));
     }
     scenarios
 }
 
 /// Adds the maximum number of access keys to the catalog and returns one of them.
-fn add_keys(catalog: &mut Catalog) -> Token {
-    let stamp = ChangeOrigin { at_us: 1, node_name: "a".into() };
+fn add_access_keys(catalog: &mut Catalog) -> Token {
+    let change_origin = ChangeOrigin { at_us: 1, node_name: "a".into() };
     let token = |number: u64| {
         let mut id = KeyId([7; 10]);
         id.0[..8].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
@@ -112,13 +116,13 @@ fn add_keys(catalog: &mut Catalog) -> Token {
             signing_secret: None,
         };
         let change = CatalogChange::SetKey { id, key: Box::new(key), base: None };
-        catalog.apply(&change, &stamp).expect("the key limit is not exceeded");
+        catalog.apply(&change, &change_origin).expect("the key limit is not exceeded");
     }
     token(MAX_KEYS as u64 / 2)
 }
 
 /// Builds a GET request as curl sends it, with extra headers.
-fn get_request(item: usize, headers: &str) -> Bytes {
+fn build_get_request(item: usize, headers: &str) -> Bytes {
     let table = memory_cluster::TABLE;
     Bytes::from(format!(
         "GET /v1/tables/{table}/items/user:{item:08} HTTP/1.1\r\nHost: 127.0.0.1:8101\r\n\
@@ -127,7 +131,7 @@ fn get_request(item: usize, headers: &str) -> Bytes {
 }
 
 /// Builds a PUT request as curl sends it, with extra headers.
-fn put_request(item: usize, headers: &str) -> Bytes {
+fn build_put_request(item: usize, headers: &str) -> Bytes {
     let table = memory_cluster::TABLE;
     let mut text = format!(
         "PUT /v1/tables/{table}/items/user:{item:08} HTTP/1.1\r\nHost: 127.0.0.1:8101\r\n\
@@ -154,7 +158,8 @@ impl Transport for NullTransport {
 fn start_node(runtime: &Runtime, init_catalog: impl FnOnce(&mut Catalog)) -> Arc<Node> {
     let _runtime_guard = runtime.enter();
     let clock = Arc::new(ManualClock::default());
-    // Start at a realistic wall time, because zero is treated as earlier than any timestamp.
+    // Start the clock at a realistic wall time, because a time of zero counts as earlier than every
+    // timestamp.
     clock.advance_ms(1_700_000_000_000);
     let address = Address::from("127.0.0.1:8101");
     let identity = NodeIdentity {
@@ -185,14 +190,14 @@ fn start_node(runtime: &Runtime, init_catalog: impl FnOnce(&mut Catalog)) -> Arc
         init_catalog(catalog);
     });
     initial_effects.extend(effects);
-    let ports = NodeServices {
+    let services = NodeServices {
         clock: clock.clone(),
         store: Arc::new(MemoryStore::new(1)),
         module_runner: Arc::new(NoModules),
         modules: Arc::new(NoModules),
         metrics: Arc::new(Metrics::new()),
     };
-    let node = Node::new("a".into(), machine, ports);
+    let node = Node::new("a".into(), machine, services);
     node.start(Arc::new(NullTransport), initial_effects, |_| {});
     runtime.block_on(async {
         for _ in 0..MAX_STARTUP_STEPS {
@@ -252,11 +257,11 @@ fn put_scenario(name: String, connection: InMemoryConnection) -> Scenario {
     let make_request = move || {
         item = (item + 1) % ITEM_COUNT;
         let mut connection = setup_connection.borrow_mut();
-        let (status, headers, _) = connection.send_and_parse(&get_request(item, ""));
+        let (status, headers, _) = connection.send_and_parse(&build_get_request(item, ""));
         let token = headers.get("kinfold-context").filter(|_| status == StatusCode::OK);
         let context =
             token.map(|token| format!("Kinfold-Context: {}\r\n", token.to_str().expect("text")));
-        put_request(item, &context.unwrap_or_default())
+        build_put_request(item, &context.unwrap_or_default())
     };
     let work = move |request: Bytes| connection.borrow_mut().send(&request).len();
     Scenario::new(name, make_request, work).with_batch_size(ITEM_COUNT)
@@ -283,7 +288,7 @@ impl InMemoryConnection {
     /// `init_catalog`.
     fn with_node(
         init_catalog: impl FnOnce(&mut Catalog),
-        guard: AccessControl,
+        access_control: AccessControl,
     ) -> InMemoryConnection {
         InMemoryConnection::new(|runtime, socket| {
             let node = start_node(runtime, init_catalog);
@@ -294,12 +299,19 @@ impl InMemoryConnection {
                 Arc::new(SystemClock::new()),
                 Box::new(peer),
             );
-            let api = Arc::new(api.with_access_control(guard));
-            let activity = Arc::new(connections::PauseDetector::new());
+            let api = Arc::new(api.with_access_control(access_control));
+            let pause_detector = Arc::new(connections::PauseDetector::new());
             Box::pin(async move {
                 // The shutdown signal is never sent.
-                let (_stop, stopped) = watch::channel(false);
-                connections::serve_connection(socket, None, (None, activity), api, stopped).await;
+                let (_stop, stop_receiver) = watch::channel(false);
+                connections::serve_connection(
+                    socket,
+                    None,
+                    (None, pause_detector),
+                    api,
+                    stop_receiver,
+                )
+                .await;
             })
         })
     }
@@ -315,8 +327,9 @@ impl InMemoryConnection {
         for _ in 0..MAX_POLLS {
             let server = &mut self.server;
             self.runtime.block_on(async {
-                let polled = poll_fn(|context| Poll::Ready(server.as_mut().poll(context))).await;
-                assert!(polled.is_pending(), "the connection ended");
+                let poll_result =
+                    poll_fn(|context| Poll::Ready(server.as_mut().poll(context))).await;
+                assert!(poll_result.is_pending(), "the connection ended");
                 tokio::task::yield_now().await;
             });
             let response_bytes = std::mem::take(&mut self.buffers().response_bytes);

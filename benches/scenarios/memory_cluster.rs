@@ -118,7 +118,8 @@ impl MemoryCluster {
     /// Advances virtual time until `condition` holds.
     ///
     /// # Panics
-    /// Panics if that takes longer than `timeout_ms`.
+    ///
+    /// Panics if the condition does not hold within `timeout_ms`.
     fn advance_until(&mut self, timeout_ms: u64, condition: impl Fn(&MemoryCluster) -> bool) {
         let start_ms = self.now_ms;
         while !condition(self) {

@@ -108,7 +108,7 @@ pub fn dot(node: u64, counter: u64) -> Dot {
     Dot { actor, counter }
 }
 
-/// Returns a version whose value has the given size.
+/// Returns an item version whose value has the given size.
 pub fn version(size_bytes: usize) -> Version {
     Version {
         value: Some(Bytes::from(vec![b'v'; size_bytes])),

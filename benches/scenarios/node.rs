@@ -126,7 +126,7 @@ impl Cluster {
         };
         cluster.advance_until(&clock, |node| {
             let view = node.cluster_view();
-            let members_with_data = view.members.iter().filter(|member| member.partitions > 0);
+            let members_with_data = view.members.iter().filter(|member| member.partition_count > 0);
             node.readiness().is_ok()
                 && members_with_data.count() == NODE_COUNT
                 && view.read_layout_version == view.layout_version
@@ -235,8 +235,8 @@ impl Cluster {
         self.runtime.block_on(all_gets);
     }
 
-    /// Executes a request on node 0. The third replica's late response is processed during the next
-    /// request, so each iteration still includes one.
+    /// Executes a request on node 0 and returns at quorum. The third replica's response is
+    /// processed during the next request, so every iteration still pays for three responses.
     fn execute(&self, request: ItemRequest) -> Response {
         let result = async { timeout(RESPONSE_TIMEOUT, self.nodes[0].execute_item(request)).await };
         let result = self.runtime.block_on(result);
@@ -278,14 +278,14 @@ fn start_node(
         clock.now(),
         Box::new(move || rng.next_u64()),
     );
-    let ports = NodeServices {
+    let services = NodeServices {
         clock,
         store: store.clone(),
         module_runner: Arc::new(NoModules),
         modules: Arc::new(NoModules),
         metrics: Arc::new(Metrics::new()),
     };
-    let node = Node::new(name.clone(), machine, ports);
+    let node = Node::new(name.clone(), machine, services);
     let receiver = Arc::downgrade(&node);
     let deliver: DeliverFn = Arc::new(move |inputs: &mut Vec<Input>| match receiver.upgrade() {
         Some(node) => node.step_with_inbox(inputs),
@@ -300,12 +300,12 @@ fn start_node(
     (node, store)
 }
 
-/// A cluster that is started on first use. Its nodes only run during requests, and a long stall
-/// would time out peer connections and lose messages, so it starts just before its scenarios run.
+/// A cluster that is started on first use. The nodes run only during requests, so starting them
+/// earlier would let peer connections time out.
 type LazyCluster = Rc<RefCell<Option<Cluster>>>;
 
-fn with_cluster<T>(lazy: &LazyCluster, work: impl FnOnce(&mut Cluster) -> T) -> T {
-    work(lazy.borrow_mut().get_or_insert_with(Cluster::new))
+fn with_cluster<T>(lazy_cluster: &LazyCluster, work: impl FnOnce(&mut Cluster) -> T) -> T {
+    work(lazy_cluster.borrow_mut().get_or_insert_with(Cluster::new))
 }
 
 /// Returns scenarios for complete puts and gets on three nodes with n = 3 and r = w = 2.
@@ -315,8 +315,8 @@ pub fn scenarios() -> Vec<Scenario> {
     let (get_setup, get_runner) = (cluster.clone(), cluster.clone());
     let (batch_setup, batch_runner) = (cluster.clone(), cluster);
     vec![
-        // Write each item once per batch, because a put needs the context returned by the previous
-        // one.
+        // Write each item only once per batch, because each put needs the causal context returned
+        // by the item's previous put.
         Scenario::new(
             "node/put on three",
             move || with_cluster(&put_setup, Cluster::next_put),
@@ -328,7 +328,7 @@ pub fn scenarios() -> Vec<Scenario> {
             move || with_cluster(&get_setup, Cluster::next_get),
             move |request| with_cluster(&get_runner, |cluster| cluster.get(request)),
         ),
-        // Concurrent gets amortize shared work, as they do under load.
+        // Also measure concurrent gets, which share per-batch overhead as they do under load.
         Scenario::new(
             format!("node/{CONCURRENT_GETS} gets at once on three"),
             move || {

@@ -102,8 +102,8 @@ pub fn state_machine_scenarios() -> Vec<Scenario> {
     let (put_setup, put_runner, get_setup, get_runner) =
         (fixture.clone(), fixture.clone(), fixture.clone(), fixture);
     vec![
-        // Write each item once per batch, because a put needs the context returned by the previous
-        // one.
+        // Write each item only once per batch, because each put needs the causal context returned
+        // by the item's previous put.
         Scenario::new(
             "machine/put on three",
             move || put_setup.borrow_mut().next_put(),

@@ -40,27 +40,27 @@ pub fn row_scenarios() -> Vec<Scenario> {
         let mut bytes = Vec::new();
         row::encode(&key, &row, state, &mut bytes);
         let batch = if bytes.len() > SMALL_VALUE_BYTES * 2 { 32 } else { 1024 };
-        let (decode_key, stored) = (key.clone(), Bytes::from(bytes));
+        let (decode_key, encoded_row) = (key.clone(), Bytes::from(bytes));
         // Reuse the buffer, as the store's writer thread does.
-        let mut buffer = Vec::with_capacity(stored.len());
+        let mut buffer = Vec::with_capacity(encoded_row.len());
         let work = move |()| {
             row::encode(&key, &row, state, &mut buffer);
             buffer.len()
         };
         let name = format!("row/encode {label}");
         scenarios.push(Scenario::new(name, || (), work).with_batch_size(batch));
-        let work = move |()| row::decode(&decode_key, &stored).expect("our own row");
+        let work = move |()| row::decode(&decode_key, &encoded_row).expect("our own row");
         let name = format!("row/decode {label}");
         scenarios.push(Scenario::new(name, || (), work).with_batch_size(batch));
     }
     scenarios
 }
 
-/// Counts outstanding replies and signals the last one. A channel would allocate about thirty slots
-/// each time, adding a tenth to the measured cost.
+/// Lets a thread wait until all outstanding store replies have arrived. Used instead of a channel,
+/// whose allocations would add 10 % to the measured cost.
 #[derive(Default)]
 struct CountdownLatch {
-    pending: Mutex<usize>,
+    pending_replies: Mutex<usize>,
     all_done: Condvar,
 }
 
@@ -164,11 +164,12 @@ impl StoreFixture {
 
     /// Submits all requests at once and waits for their replies.
     pub fn submit_and_wait(&self, requests: Vec<StoreRequest>) {
-        *self.latch.pending.lock().expect("lock is not poisoned") = requests.len();
+        *self.latch.pending_replies.lock().expect("lock is not poisoned") = requests.len();
         for request in requests {
             let latch = self.latch.clone();
             let on_reply = move |reply| {
-                // This runs on a store thread; a panic there is still visible.
+                // Check the reply in this callback. The callback runs on a store thread, but a
+                // failed assertion is still printed.
                 assert!(
                     matches!(
                         reply,
@@ -181,17 +182,19 @@ impl StoreFixture {
                     ),
                     "{reply:?}"
                 );
-                let mut pending = latch.pending.lock().expect("lock is not poisoned");
-                *pending -= 1;
-                if *pending == 0 {
+                let mut pending_replies =
+                    latch.pending_replies.lock().expect("lock is not poisoned");
+                *pending_replies -= 1;
+                if *pending_replies == 0 {
                     latch.all_done.notify_one();
                 }
             };
             self.store.submit(request, Box::new(on_reply));
         }
-        let mut pending = self.latch.pending.lock().expect("lock is not poisoned");
-        while *pending > 0 {
-            pending = self.latch.all_done.wait(pending).expect("lock is not poisoned");
+        let mut pending_replies = self.latch.pending_replies.lock().expect("lock is not poisoned");
+        while *pending_replies > 0 {
+            pending_replies =
+                self.latch.all_done.wait(pending_replies).expect("lock is not poisoned");
         }
     }
 }
@@ -205,7 +208,7 @@ fn now_us(number: u64) -> u64 {
     1_700_000_000_000_000 + number
 }
 
-/// Returns the epoch assigned by an item's first put.
+/// Returns the writer epoch (part of a write's dot) that the first put of this item uses.
 fn epoch(number: u64) -> Epoch {
     Epoch(0x9e37_79b9_7f4a_7c15 ^ number)
 }

@@ -73,7 +73,8 @@ async fn measure(
     for (index, (node, mut connection)) in connections.into_iter().enumerate() {
         let (leaders, next_key, method) = (leaders.clone(), next_key.clone(), method.clone());
         workers.spawn(async move {
-            // Each node has its own key counter, and skips keys that another node leads.
+            // Use this node's own counter for item keys. The loop below skips keys whose partition
+            // another node leads.
             let next_key = &next_key[node];
             let items = next_key.load(Ordering::Relaxed).max(1);
             let value = match method {
@@ -129,7 +130,7 @@ pub async fn compare(args: &Args, servers: &Servers) -> anyhow::Result<()> {
                     measure(args, servers, workload, &leaders, &key_counters[index]).await?;
                 results[index] = Some(measurement);
             }
-            let [Some(eventual), Some(strict)] = results else {
+            let [Some(eventual_cost), Some(strict_cost)] = results else {
                 unreachable!("both were measured");
             };
             if round == 0 {
@@ -138,12 +139,12 @@ pub async fn compare(args: &Args, servers: &Servers) -> anyhow::Result<()> {
             }
             println!(
                 "a {label}: {:.0} µs, strict {:.0} µs; {:.0} and {:.0} a second",
-                eventual.cpu_us_per_request,
-                strict.cpu_us_per_request,
-                eventual.per_second,
-                strict.per_second
+                eventual_cost.cpu_us_per_request,
+                strict_cost.cpu_us_per_request,
+                eventual_cost.per_second,
+                strict_cost.per_second
             );
-            ratios.push(strict.cpu_us_per_request / eventual.cpu_us_per_request);
+            ratios.push(strict_cost.cpu_us_per_request / eventual_cost.cpu_us_per_request);
         }
         ratios.sort_by(f64::total_cmp);
         let median = ratios.get(ratios.len() / 2).context("a round")?;

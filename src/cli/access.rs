@@ -77,12 +77,13 @@ pub struct SigningArgs {
 
 #[derive(Args, Debug)]
 pub struct CreateArgs {
-    /// Name of the user or application that the key is for
+    /// Name of the user or application that the access key is for
     name: String,
     /// Permission to grant; can be repeated
     #[arg(long, value_name = "GRANT", required = true)]
     allow: Vec<String>,
-    /// Lifetime such as 90d, or an expiry time [default: same expiry as the creating key]
+    /// Lifetime such as 90d, or an expiry time [default: the expiry of the access key used to run
+    /// this command]
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
     /// Also create AWS credentials for signing DynamoDB API requests
@@ -96,7 +97,7 @@ pub struct CreateArgs {
 pub struct GrantArgs {
     /// Name or id of the access key, as shown by `kinfold access list`
     key: String,
-    /// Permission that replaces the key's current permissions; can be repeated
+    /// Permission that replaces the access key's current permissions; can be repeated
     #[arg(long, value_name = "GRANT")]
     allow: Vec<String>,
     /// New lifetime such as 90d, an expiry time, or never
@@ -110,7 +111,7 @@ pub struct GrantArgs {
 pub struct RevokeArgs {
     /// Name or id of the access key, as shown by `kinfold access list`
     key: String,
-    /// Do not revoke the keys that were created with this key
+    /// Do not revoke the access keys that were created with this access key
     #[arg(long)]
     keep_made: bool,
     #[command(flatten)]
@@ -124,13 +125,13 @@ struct AccessKeyClient {
 }
 
 impl AccessKeyClient {
-    fn new(common: &GlobalArgs, signed: &SigningArgs) -> Result<Self, CliError> {
-        let secrets = signed.secret_file.as_deref().map(Secrets::read);
+    fn new(global_args: &GlobalArgs, signing_args: &SigningArgs) -> Result<Self, CliError> {
+        let secrets = signing_args.secret_file.as_deref().map(Secrets::read);
         Ok(AccessKeyClient {
             // Requests signed with the cluster secret carry no access key.
             client: match secrets {
-                Some(_) => common.client_without_key()?,
-                None => common.client()?,
+                Some(_) => global_args.client_without_key()?,
+                None => global_args.client()?,
             },
             secrets: secrets.transpose()?,
         })
@@ -152,9 +153,10 @@ impl AccessKeyClient {
         }
         if let Some(secrets) = &self.secrets {
             let nonce: Nonce = SeededRng::from_system().bytes();
-            let signed = SignableRequest { method: method.as_str(), path, body: body.as_bytes() };
+            let signable_request =
+                SignableRequest { method: method.as_str(), path, body: body.as_bytes() };
             let now_us = SystemClock::new().now().wall_us;
-            let signature = signed.sign(secrets, now_us, &nonce);
+            let signature = signable_request.sign(secrets, now_us, &nonce);
             request = request.header(AUTHORIZATION, &signature)?;
         }
         expect_success(self.client.send(request).await?)
@@ -167,8 +169,8 @@ impl AccessKeyClient {
             self.send(Method::GET, ACCESS_KEYS_PATH, &Value::Null).await?.json()?;
         let keys = array_field(&listing, "keys");
         let matches = |candidate: &&Value| candidate["id"] == key || candidate["name"] == key;
-        let found: Vec<&Value> = keys.iter().filter(matches).collect();
-        match found[..] {
+        let matching_keys: Vec<&Value> = keys.iter().filter(matches).collect();
+        match matching_keys[..] {
             [entry] => Ok(format!("{ACCESS_KEYS_PATH}/{}", segment(cell(&entry["id"]).as_bytes()))),
             [] => Err(CliError::Rejected {
                 status: StatusCode::NOT_FOUND,
@@ -177,7 +179,8 @@ impl AccessKeyClient {
                 hint: "; `kinfold access list` shows the keys that you can manage".to_owned(),
             }),
             _ => {
-                let ids: Vec<String> = found.iter().map(|entry| cell(&entry["id"])).collect();
+                let ids: Vec<String> =
+                    matching_keys.iter().map(|entry| cell(&entry["id"])).collect();
                 Err(CliError::Usage(format!(
                     "several keys are named {key:?}; specify one by its id: {}",
                     ids.join(", ")
@@ -187,23 +190,23 @@ impl AccessKeyClient {
     }
 }
 
-pub async fn run(common: &GlobalArgs, command: AccessCommand) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, command: AccessCommand) -> Result<(), CliError> {
+    let output = global_args.output();
     match command {
         AccessCommand::Init(args) => init(&output, &args),
         AccessCommand::Certificates(args) => certificates::run(&output, &args),
         AccessCommand::Create(args) => {
-            let key_client = AccessKeyClient::new(common, &args.signed)?;
+            let key_client = AccessKeyClient::new(global_args, &args.signed)?;
             create(&output, &key_client, &args).await
         }
         AccessCommand::List(args) => {
-            let key_client = AccessKeyClient::new(common, &args)?;
+            let key_client = AccessKeyClient::new(global_args, &args)?;
             let listing =
                 key_client.send(Method::GET, ACCESS_KEYS_PATH, &Value::Null).await?.json()?;
             print_keys(&output, &listing)
         }
         AccessCommand::Grant(args) => {
-            let key_client = AccessKeyClient::new(common, &args.signed)?;
+            let key_client = AccessKeyClient::new(global_args, &args.signed)?;
             let mut body = Map::new();
             if !args.allow.is_empty() {
                 warn_about_broad_prefixes(&args.allow);
@@ -217,24 +220,24 @@ pub async fn run(common: &GlobalArgs, command: AccessCommand) -> Result<(), CliE
                 return Err(CliError::Usage(text));
             }
             let path = key_client.resolve_key_path(&args.key).await?;
-            let changed = key_client.send(Method::PATCH, &path, &body.into()).await?;
-            let changed: Value = changed.json()?;
-            warn_about_unconfirmed_nodes(&changed, "the change has not reached every node yet");
-            print_keys(&output, &json!({ "keys": [changed] }))
+            let updated_key = key_client.send(Method::PATCH, &path, &body.into()).await?;
+            let updated_key: Value = updated_key.json()?;
+            warn_about_unconfirmed_nodes(&updated_key, "the change has not reached every node yet");
+            print_keys(&output, &json!({ "keys": [updated_key] }))
         }
         AccessCommand::Revoke(args) => {
-            let key_client = AccessKeyClient::new(common, &args.signed)?;
+            let key_client = AccessKeyClient::new(global_args, &args.signed)?;
             let mut path = key_client.resolve_key_path(&args.key).await?;
             if args.keep_made {
                 path.push_str("?keep_made=true");
             }
-            let revoked = key_client.send(Method::DELETE, &path, &Value::Null).await?;
-            let revoked: Value = revoked.json()?;
+            let revoke_response = key_client.send(Method::DELETE, &path, &Value::Null).await?;
+            let revoke_response: Value = revoke_response.json()?;
             if output.json {
-                return output.json(&revoked);
+                return output.json(&revoke_response);
             }
-            warn_about_unconfirmed_nodes(&revoked, "some nodes may still accept the key");
-            output.line(&format!("revoked: {}", cell(&revoked["revoked"])))
+            warn_about_unconfirmed_nodes(&revoke_response, "some nodes may still accept the key");
+            output.line(&format!("revoked: {}", cell(&revoke_response["revoked"])))
         }
     }
 }
@@ -250,8 +253,8 @@ fn warn_about_unconfirmed_nodes(response: &Value, consequence: &str) {
     }
 }
 
-/// Warns about key prefixes that do not end in a separator: `t1` also matches `t10`, which is
-/// rarely intended.
+/// Warns about permissions whose partition key prefix does not end in a separator. For example,
+/// `t1` also matches `t10`, which is rarely intended.
 fn warn_about_broad_prefixes(allow: &[String]) {
     for grant in allow {
         if grant.parse::<Grant>().is_ok_and(|grant| grant.ends_within_word()) {
@@ -325,22 +328,22 @@ async fn create(
     if args.aws {
         body["aws"] = json!(true);
     }
-    let created = key_client.create_key(&body).await?;
+    let created_key = key_client.create_key(&body).await?;
     if output.json {
-        return output.json(&created);
+        return output.json(&created_key);
     }
-    warn_about_unconfirmed_nodes(&created, "the key has not reached every node yet");
-    // Print the key on its own line, so that scripts can capture it.
-    output.line(&cell(&created["key"]))?;
+    warn_about_unconfirmed_nodes(&created_key, "the key has not reached every node yet");
+    // Print the access key on its own line, so that scripts can capture it.
+    output.line(&cell(&created_key["key"]))?;
     for name in ["aws_access_key_id", "aws_secret_access_key"] {
-        if let Some(value) = created[name].as_str() {
+        if let Some(value) = created_key[name].as_str() {
             output.line(&format!("{}={value}", name.to_ascii_uppercase()))?;
         }
     }
     logging::print_to_stderr(&format!(
         "kinfold: this key is shown once; its id is {}. Save it in a file for --key-file, or in \
          KINFOLD_KEY",
-        cell(&created["id"])
+        cell(&created_key["id"])
     ));
     Ok(())
 }

@@ -54,7 +54,8 @@ pub struct BackupArgs {
     /// Back up only this table; can be repeated
     #[arg(long, value_name = "NAME")]
     table: Vec<String>,
-    /// Retain earlier states for this duration, such as 30d; the setting is saved in the file
+    /// Keep overwritten and deleted items restorable for this duration, such as 30d; the setting is
+    /// saved in the backup file
     #[arg(long, value_name = "SPAN")]
     keep: Option<String>,
     /// Read all items, including those that appear unchanged
@@ -95,10 +96,10 @@ fn parse_duration_flag(flag: &str, text: &str) -> Result<u64, CliError> {
 
 /// Creates one client per concurrent request. Each starts at a different endpoint to spread the
 /// load.
-pub fn sources(common: &GlobalArgs) -> Result<Vec<ClusterClient>, CliError> {
-    let endpoints: Vec<&str> = common.endpoint.split(',').collect();
+pub fn cluster_clients(global_args: &GlobalArgs) -> Result<Vec<ClusterClient>, CliError> {
+    let endpoints: Vec<&str> = global_args.endpoint.split(',').collect();
     let count = (endpoints.len() * REQUESTS_PER_ENDPOINT).min(MAX_CONCURRENT_REQUESTS);
-    let access = common.access()?;
+    let access = global_args.client_settings()?;
     let sources = (0..count).map(|index| {
         let mut endpoints = endpoints.clone();
         let count = endpoints.len();
@@ -135,8 +136,8 @@ pub async fn run_blocking<T: Send + 'static>(
     }
 }
 
-pub async fn run(common: &GlobalArgs, args: BackupArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, args: BackupArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     let Some(file) = args.file else {
         let Some(BackupCommand::Verify { file, max_age }) = args.command else {
             return Err(CliError::Usage("specify a backup file".to_owned()));
@@ -153,7 +154,7 @@ pub async fn run(common: &GlobalArgs, args: BackupArgs) -> Result<(), CliError> 
         r: args.r,
         tables_to_remove: args.forget,
     };
-    let sources = sources(common)?;
+    let sources = cluster_clients(global_args)?;
     let mut on_progress = progress_reporter(&output);
     let stopwatch = Stopwatch::start();
     let report =
@@ -233,8 +234,9 @@ fn write_atomically(path: &Path, text: &str) -> Result<(), CliError> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".new");
     let temp_path = PathBuf::from(temp_path);
-    let written = std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, path));
-    written.map_err(|source| CliError::File { path: path.to_owned(), source })
+    let write_result =
+        std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, path));
+    write_result.map_err(|source| CliError::File { path: path.to_owned(), source })
 }
 
 async fn verify_backup(
@@ -250,8 +252,9 @@ async fn verify_backup(
     let age = Duration::from_secs(now_us.saturating_sub(report.finished_us) / 1_000_000);
     let display_path = |path: &Path| path.display().to_string();
     if output.json {
-        let corrupt = report.corrupt_items.iter();
-        let corrupt = corrupt.map(|(name, reason)| json!({"name": name, "why": reason}));
+        let corrupt_items = report.corrupt_items.iter();
+        let corrupt_items =
+            corrupt_items.map(|(name, reason)| json!({"name": name, "why": reason}));
         output.json(&json!({
             "file": file,
             "finished_at": report.finished_at,
@@ -260,7 +263,7 @@ async fn verify_backup(
             "tables": report.tables,
             "items": report.items,
             "earlier_items": report.archived_items,
-            "damaged": corrupt.collect::<Vec<Value>>(),
+            "damaged": corrupt_items.collect::<Vec<Value>>(),
             "damaged_count": report.corrupt_count,
         }))?;
     } else {

@@ -72,15 +72,16 @@ pub fn parse_requests(text: &str) -> Result<Vec<&RawValue>, CliError> {
     }
 }
 
-pub async fn run(common: &GlobalArgs, args: BatchArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, args: BatchArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     let text = read_request_file(&args.file)?;
     let requests = parse_requests(&text)?;
-    let client = common.client_with_timeout(args.timeout_ms)?;
-    let (mut responses, mut failed, mut sent) = (Vec::new(), 0, 0);
-    while sent < requests.len() {
-        let remaining = &requests[sent..];
-        let batch = &remaining[..fitting(remaining.iter().map(|request| request.get().len()))];
+    let client = global_args.client_with_timeout(args.timeout_ms)?;
+    let (mut responses, mut failed_count, mut sent_count) = (Vec::new(), 0, 0);
+    while sent_count < requests.len() {
+        let remaining_requests = &requests[sent_count..];
+        let batch = &remaining_requests
+            [..fitting(remaining_requests.iter().map(|request| request.get().len()))];
         let texts: Vec<&str> = batch.iter().map(|request| request.get()).collect();
         let body = format!("{{\"requests\":[{}]}}", texts.join(","));
         let mut request = Request::post("/v1/batch", body).content_type("application/json")?;
@@ -93,30 +94,33 @@ pub async fn run(common: &GlobalArgs, args: BatchArgs) -> Result<(), CliError> {
             Err(error) => {
                 // Print the responses of earlier batches before failing, because they cannot be
                 // retrieved again.
-                if sent > 0 {
-                    print_responses(&output, &responses, failed)?;
+                if sent_count > 0 {
+                    print_responses(&output, &responses, failed_count)?;
                 }
-                return Err(error.with_batch_offset(sent));
+                return Err(error.with_batch_offset(sent_count));
             }
         };
-        failed += batch_failures;
+        failed_count += batch_failures;
         responses.extend(batch_responses);
-        sent += batch.len();
-        if sent < requests.len() && !output.json {
-            output.info(&format!("{sent} of {} requests sent", requests.len()))?;
+        sent_count += batch.len();
+        if sent_count < requests.len() && !output.json {
+            output.info(&format!("{sent_count} of {} requests sent", requests.len()))?;
         }
     }
-    print_responses(&output, &responses, failed)?;
-    match failed {
+    print_responses(&output, &responses, failed_count)?;
+    match failed_count {
         0 => Ok(()),
-        failed => Err(CliError::BatchIncomplete { failed, requests: requests.len() }),
+        failed_count => {
+            Err(CliError::BatchIncomplete { failed: failed_count, requests: requests.len() })
+        }
     }
 }
 
 /// Returns the per-request responses and the number of failures. Fails if the batch was rejected as
 /// a whole.
 fn parse_batch_reply(reply: Reply) -> Result<(Vec<Box<RawValue>>, usize), CliError> {
-    // A partly failed batch returns an error whose body still contains all responses.
+    // Do not treat `batch_incomplete` as a rejection: the error body of a partly failed batch still
+    // contains all responses.
     let reply = match reply.problem().code.as_str() {
         "batch_incomplete" => reply,
         _ => expect_success(reply)?,
@@ -139,12 +143,13 @@ pub fn decode_responses(reply: &Reply) -> Result<(Vec<Box<RawValue>>, usize), Cl
 pub fn print_responses(
     output: &Output,
     responses: &[Box<RawValue>],
-    failed: usize,
+    failed_count: usize,
 ) -> Result<(), CliError> {
     if output.json {
         // Print the raw JSON, because parsing would lose the precision of large numbers.
         let texts: Vec<&str> = responses.iter().map(|response| response.get()).collect();
-        return output.line(&format!("{{\"answers\":[{}],\"failed\":{failed}}}", texts.join(",")));
+        return output
+            .line(&format!("{{\"answers\":[{}],\"failed\":{failed_count}}}", texts.join(",")));
     }
     let rows = responses.iter().enumerate().map(|(index, response)| {
         let response = item_cells::parse_item(response.get());

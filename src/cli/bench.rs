@@ -43,8 +43,8 @@ const MAX_THREADS: u64 = 64;
 const MAX_CONNECTIONS: u64 = 16_384;
 /// Maximum value of `--value-bytes`: the highest value size limit that a table can have.
 const MAX_VALUE_BYTES: u64 = 16 << 20;
-/// Maximum value of `--keys`. Key selection uses floating point, which is inexact for larger
-/// counts.
+/// Maximum value of `--keys`. The benchmark picks item keys with floating-point arithmetic, which
+/// is inexact for larger counts.
 const MAX_KEYS: u64 = 1 << 40;
 /// Number of random bits in a benchmark run's id.
 const RUN_ID_BITS: u32 = 32;
@@ -117,7 +117,8 @@ pub struct BenchArgs {
     /// Fraction of writes, from 0 to 1, that are sent without a causal context
     #[arg(long, value_name = "SHARE", default_value_t = 0.0, value_parser = share)]
     conflicts: f64,
-    /// Cache causal contexts per connection (independent clients) or shared (one client)
+    /// Whether each connection caches its own causal contexts (like independent clients) or all
+    /// connections share one cache (like a single client)
     #[arg(long, value_enum, default_value = "connection")]
     contexts: ContextsArg,
     #[command(flatten)]
@@ -326,11 +327,11 @@ async fn preflight_check(
 }
 
 /// Runs `kinfold bench`.
-pub async fn run(common: &GlobalArgs, args: BenchArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, args: BenchArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     let endpoints =
-        if args.server.is_empty() { common.endpoint.clone() } else { args.server.join(",") };
-    let access = common.access()?;
+        if args.server.is_empty() { global_args.endpoint.clone() } else { args.server.join(",") };
+    let access = global_args.client_settings()?;
     let servers = servers(&endpoints, &access)?;
     let workload = Workload::from(args.workload);
     if args.batch > 1 && !matches!(workload, Workload::Put | Workload::Get) {
@@ -389,10 +390,12 @@ struct PlotFile<'a> {
 
 impl<'a> PlotFile<'a> {
     fn create(path: &'a Path) -> Result<Self, CliError> {
-        // Do not truncate yet, so that an earlier chart survives if this run fails.
+        // Open the plot file without truncating, so that an earlier chart survives if this
+        // benchmark run fails.
         let mut options = File::options();
-        let opened = options.write(true).create(true).truncate(false).open(path);
-        let file = opened.map_err(|source| CliError::File { path: path.to_owned(), source })?;
+        let open_result = options.write(true).create(true).truncate(false).open(path);
+        let file =
+            open_result.map_err(|source| CliError::File { path: path.to_owned(), source })?;
         Ok(PlotFile { path, file })
     }
 
@@ -408,7 +411,8 @@ impl<'a> PlotFile<'a> {
 /// signals terminate the process as usual.
 async fn wait_for_interrupt() {
     match serve::shutdown_signal().await {
-        // The run waits for in-flight operations, unless a second signal arrives.
+        // After the first signal, the benchmark waits for in-flight operations; a second signal
+        // exits immediately.
         Ok(()) => serve::exit_on_second_signal(),
         Err(_) => std::future::pending().await,
     }
@@ -425,7 +429,8 @@ async fn load(plan: &BenchPlan, output: &Output) -> Result<LoadSummary, CliError
         Err(_) => bar,
     };
     let load_summary =
-        load::load(plan, &mut |done| bar.set_position(done), wait_for_interrupt()).await;
+        load::load(plan, &mut |loaded_count| bar.set_position(loaded_count), wait_for_interrupt())
+            .await;
     bar.finish_and_clear();
     Ok(load_summary?)
 }
@@ -455,7 +460,7 @@ async fn measure(plan: &BenchPlan, output: &Output) -> Result<BenchResults, CliE
         }
         match progress {
             BenchProgress::WarmingUp => eprintln!("warming up for {} s", plan.warmup.as_secs()),
-            BenchProgress::Sample(second) => eprintln!("{}", report::format_sample(second)),
+            BenchProgress::Sample(sample) => eprintln!("{}", report::format_sample(sample)),
         }
     };
     Ok(run::run(plan, &mut on_progress, wait_for_interrupt()).await?)

@@ -57,9 +57,9 @@ pub struct ChangesArgs {
     cursor: Option<String>,
 }
 
-pub async fn run(common: &GlobalArgs, args: ChangesArgs) -> Result<(), CliError> {
-    let output = common.output();
-    let client = common.client_with_timeout(Some(LONG_POLL_TIMEOUT_MS))?;
+pub async fn run(global_args: &GlobalArgs, args: ChangesArgs) -> Result<(), CliError> {
+    let output = global_args.output();
+    let client = global_args.client_with_timeout(Some(LONG_POLL_TIMEOUT_MS))?;
     let path = format!("/v1/tables/{}/changes", segment(args.table.as_bytes()));
     let mut cursor = if args.start { Some("start".to_owned()) } else { args.cursor.clone() };
     if cursor.is_none() {

@@ -53,7 +53,7 @@ pub struct CheckArgs {
     seed: Option<u64>,
 }
 
-/// An error that prevented the law check from running.
+/// An error that prevented the property tests of a merge module (the law check) from running.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     #[error("{}: {source}; nodes would reject it too", file.display())]
@@ -64,7 +64,8 @@ pub enum CheckError {
     Sandbox(#[from] SandboxError),
 }
 
-/// The report of a law check, with its arguments and duration.
+/// The report of a merge module's property tests (the law check), with the command's arguments and
+/// duration.
 struct LawCheckResult<'a> {
     args: &'a CheckArgs,
     report: Report,
@@ -73,9 +74,9 @@ struct LawCheckResult<'a> {
     elapsed_us: u64,
 }
 
-/// Runs the law check, blocking the current thread.
-pub fn run(common: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
-    let output = common.output();
+/// Runs the property tests of a merge module (the law check), blocking the current thread.
+pub fn run(global_args: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     let bytes = item::read_input(Some(&args.file))?;
     if bytes.len() as u64 > MAX_MODULE_BYTES {
         return Err(CliError::Usage(format!(
@@ -91,23 +92,28 @@ pub fn run(common: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
     };
     let seed = args.seed.unwrap_or_else(|| SeededRng::from_system().next_u64());
     let sandbox = Sandbox::new(SandboxLimits::default(), None).map_err(CheckError::from)?;
-    let prepared = sandbox
+    let prepared_module = sandbox
         .prepare(&bytes)
         .map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
     let clock = SystemClock::new();
     let started_us = clock.now().wall_us;
     let bar = progress_bar(&output, args.cases);
-    let report =
-        laws::check(&sandbox, &prepared, &samples, Settings::new(seed, args.cases), &mut |done| {
-            bar.set_position(done);
+    let report = laws::check(
+        &sandbox,
+        &prepared_module,
+        &samples,
+        Settings::new(seed, args.cases),
+        &mut |completed_cases| {
+            bar.set_position(completed_cases);
             ControlFlow::Continue(())
-        });
+        },
+    );
     bar.finish_and_clear();
     let result = LawCheckResult {
         args,
         report,
-        kind: prepared.kind(),
-        digest: prepared.digest().to_string(),
+        kind: prepared_module.kind(),
+        digest: prepared_module.digest().to_string(),
         elapsed_us: clock.now().wall_us.saturating_sub(started_us),
     };
     if output.json {

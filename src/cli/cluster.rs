@@ -77,16 +77,16 @@ tables that have lost their quorum restart from the surviving replicas, and are 
 latest writes may be lost, and all their item versions increase. The lost nodes are removed
 from the cluster.";
 
-pub async fn run(common: &GlobalArgs, command: ClusterCommand) -> Result<(), CliError> {
-    let output = common.output();
-    let client = common.client()?;
+pub async fn run(global_args: &GlobalArgs, command: ClusterCommand) -> Result<(), CliError> {
+    let output = global_args.output();
+    let client = global_args.client()?;
     match command {
         ClusterCommand::Status => {
             let response = expect_success(client.get("/v1/cluster").await?)?.json()?;
             print_status(&output, &response)
         }
         ClusterCommand::Ready => {
-            match local_node::config_from_env().filter(|_| !common.has_explicit_endpoint()) {
+            match local_node::config_from_env().filter(|_| !global_args.has_explicit_endpoint()) {
                 Some(local_config) => local_node::check_ready(&local_config).await?,
                 None => drop(expect_success(client.get("/readyz").await?)?),
             }
@@ -101,8 +101,8 @@ pub async fn run(common: &GlobalArgs, command: ClusterCommand) -> Result<(), Cli
             let response = expect_success(client.get(&path).await?)?.json()?;
             print_preference_list(&output, &response)
         }
-        ClusterCommand::Leave => leave(common, &output, &client).await,
-        ClusterCommand::Drain { end } => drain(common, &output, &client, end).await,
+        ClusterCommand::Leave => leave(global_args, &output, &client).await,
+        ClusterCommand::Drain { end } => drain(global_args, &output, &client, end).await,
         ClusterCommand::Recover { lost } => {
             let path = format!("/v1/cluster/recover?lost={}", segment(lost.as_bytes()));
             let response = expect_success(client.send(Request::post(path, "")).await?)?.json()?;
@@ -118,8 +118,8 @@ pub async fn run(common: &GlobalArgs, command: ClusterCommand) -> Result<(), Cli
 
 /// Fails if `--endpoint` lists several nodes, because the command would then act on an arbitrary
 /// one.
-fn require_one_node(common: &GlobalArgs) -> Result<(), CliError> {
-    if common.endpoint.contains(',') {
+fn require_one_node(global_args: &GlobalArgs) -> Result<(), CliError> {
+    if global_args.endpoint.contains(',') {
         Err(CliError::Usage("specify exactly one node with --endpoint".to_owned()))
     } else {
         Ok(())
@@ -127,12 +127,12 @@ fn require_one_node(common: &GlobalArgs) -> Result<(), CliError> {
 }
 
 async fn drain(
-    common: &GlobalArgs,
+    global_args: &GlobalArgs,
     output: &Output,
     client: &Client,
     stop_draining: bool,
 ) -> Result<(), CliError> {
-    require_one_node(common)?;
+    require_one_node(global_args)?;
     let request = if stop_draining {
         Request::delete("/v1/cluster/drain")
     } else {
@@ -153,8 +153,8 @@ async fn drain(
     })
 }
 
-async fn leave(common: &GlobalArgs, output: &Output, client: &Client) -> Result<(), CliError> {
-    require_one_node(common)?;
+async fn leave(global_args: &GlobalArgs, output: &Output, client: &Client) -> Result<(), CliError> {
+    require_one_node(global_args)?;
     let request = Request::post("/v1/cluster/leave", "");
     let response: Value = expect_success(client.send(request).await?)?.json()?;
     if output.json {
@@ -232,17 +232,19 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
         "clock",
     ];
     output.table(&header, rows)?;
-    let (newest, read) = (&response["layout_version"], &response["layout_read"]);
-    let transition_suffix = if newest == read || read.is_null() {
-        String::new()
-    } else {
-        format!(" (reads still use {})", cell(read))
-    };
+    let (newest_layout_version, read_layout_version) =
+        (&response["layout_version"], &response["layout_read"]);
+    let transition_suffix =
+        if newest_layout_version == read_layout_version || read_layout_version.is_null() {
+            String::new()
+        } else {
+            format!(" (reads still use {})", cell(read_layout_version))
+        };
     output.line(&format!(
         "seen from {}, layout {}{transition_suffix}, {} under-replicated partitions, {} \
          misplaced replicas",
         cell(&response["node"]),
-        cell(newest),
+        cell(newest_layout_version),
         cell(&response["under_replicated"]),
         cell(&response["strays"]),
     ))?;
@@ -276,14 +278,16 @@ fn security_summary(members: &[Value]) -> Vec<String> {
         } else {
             format!("secrets {}", secrets.join(" and "))
         };
-        // Older releases do not report a mode, because they have no authentication.
+        // Treat a missing authentication mode as "off": releases without authentication do not
+        // report a mode.
         let mode = member["access"].as_str().unwrap_or("off");
         let security_status = (mode.to_owned(), secrets);
         nodes_by_status.entry(security_status).or_default().push(cell(&member["node"]));
     }
     let is_uniform = nodes_by_status.len() == 1;
-    let reported = nodes_by_status.iter().filter(|((mode, _), _)| !is_uniform || mode != "off");
-    reported
+    let reported_groups =
+        nodes_by_status.iter().filter(|((mode, _), _)| !is_uniform || mode != "off");
+    reported_groups
         .map(|((mode, secrets), nodes)| {
             let nodes = if is_uniform { "all members".to_owned() } else { nodes.join(", ") };
             format!("access mode {mode}: {nodes}, with {secrets}")
@@ -335,16 +339,16 @@ mod tests {
     #[test]
     fn security_summary_groups_members_by_auth_mode() {
         let member = |node: &str, mode: &str, secrets: &[&str]| json!({"node": node, "access": mode, "secrets": secrets});
-        let off = [member("a", "off", &[]), json!({"node": "b"})];
-        assert_eq!(security_summary(&off), Vec::<String>::new());
-        let enforced = [member("a", "enforce", &["1f"]), member("b", "enforce", &["1f"])];
+        let auth_off_members = [member("a", "off", &[]), json!({"node": "b"})];
+        assert_eq!(security_summary(&auth_off_members), Vec::<String>::new());
+        let enforcing_members = [member("a", "enforce", &["1f"]), member("b", "enforce", &["1f"])];
         let line = "access mode enforce: all members, with secrets 1f";
-        assert_eq!(security_summary(&enforced), [line]);
-        let mixed = [member("a", "enforce", &["1f", "2e"]), member("b", "off", &[])];
+        assert_eq!(security_summary(&enforcing_members), [line]);
+        let mixed_members = [member("a", "enforce", &["1f", "2e"]), member("b", "off", &[])];
         let lines = [
             "access mode enforce: a, with secrets 1f and 2e",
             "access mode off: b, with no secret",
         ];
-        assert_eq!(security_summary(&mixed), lines);
+        assert_eq!(security_summary(&mixed_members), lines);
     }
 }

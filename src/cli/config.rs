@@ -38,13 +38,13 @@ pub struct CheckArgs {
     node: NodeArgs,
 }
 
-pub fn run(common: &GlobalArgs, command: ConfigCommand) -> Result<(), CliError> {
-    let output = common.output();
+pub fn run(global_args: &GlobalArgs, command: ConfigCommand) -> Result<(), CliError> {
+    let output = global_args.output();
     match command {
         ConfigCommand::Check(args) => {
             check(&output, &NodeConfigArgs::new(args.file, args.node).load()?)
         }
-        ConfigCommand::Show(config_args) => show(&output, &config_args.load()?),
+        ConfigCommand::Show(config_args) => print_settings(&output, &config_args.load()?),
     }
 }
 
@@ -83,7 +83,7 @@ fn check(output: &Output, config: &Config) -> Result<(), CliError> {
     output.line(&format!("{file}: valid, for node {node} with {tables}"))
 }
 
-fn show(output: &Output, config: &Config) -> Result<(), CliError> {
+fn print_settings(output: &Output, config: &Config) -> Result<(), CliError> {
     let settings = config.settings();
     if output.json {
         let settings = settings.iter().map(|setting| {

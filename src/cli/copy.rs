@@ -7,7 +7,7 @@ use kinfold_backup::copy::{self, CopyPlan, CopyReport};
 use serde_json::{Value, json};
 
 use super::GlobalArgs;
-use super::backup::{pluralize, progress_reporter, run_blocking, sources};
+use super::backup::{cluster_clients, pluralize, progress_reporter, run_blocking};
 use super::error::CliError;
 use super::output::Output;
 
@@ -39,10 +39,10 @@ pub struct CopyArgs {
     switch: bool,
 }
 
-pub async fn run(common: &GlobalArgs, args: CopyArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, args: CopyArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     let plan = CopyPlan { from: args.old, to: args.new, switch: args.switch };
-    let sources = sources(common)?;
+    let sources = cluster_clients(global_args)?;
     let mut on_progress = progress_reporter(&output);
     let task_plan = plan.clone();
     let result = run_blocking(move || copy::copy(&task_plan, &sources, &mut on_progress)).await;

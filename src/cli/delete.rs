@@ -36,12 +36,12 @@ pub struct DeleteArgs {
     quorum: QuorumArgs,
 }
 
-pub async fn run(common: &GlobalArgs, args: DeleteArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, args: DeleteArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     let name = ItemName { table: args.table, partition_key: args.key, sort_key: args.sort_key };
     let request = args.quorum.apply(Request::delete(name.path()));
     let request = args.context.apply(request)?;
-    let client = common.client_with_timeout(args.quorum.timeout_ms)?;
+    let client = global_args.client_with_timeout(args.quorum.timeout_ms)?;
     let reply = args.matching.send(&client, request, false).await?;
     args.context.save(&reply)?;
     print_write_result(&output, &reply, &format!("deleted {}", name.display()))

@@ -63,8 +63,8 @@ reconciler = "lww"
 expire_after = "30m"
 "#;
 
-/// The example strict table. It is listed separately because its replica count follows the cluster,
-/// so it gets no `n`.
+/// The example strict (Raft) table. It is separate from `EXAMPLE_TABLES`, which all get an `n`
+/// setting, because strict tables use the cluster's replica count.
 const EXAMPLE_STRICT_TABLES: &str = r#"
 [tables.accounts]
 consistency = "strict"
@@ -110,17 +110,17 @@ fn site(text: &str) -> Result<String, String> {
     parsed.map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
-pub async fn run(common: &GlobalArgs, args: DevArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, args: DevArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     args.log.init_logging("warn")?;
     // The temporary directory is deleted when this variable is dropped, after the nodes have
     // stopped.
-    let temporary;
+    let temp_dir_guard;
     let data_dir = match &args.data_dir {
-        Some(given) => given.as_path(),
+        Some(given_dir) => given_dir.as_path(),
         None => {
-            temporary = temporary_dir()?;
-            temporary.path()
+            temp_dir_guard = temporary_dir()?;
+            temp_dir_guard.path()
         }
     };
     let names = &NODE_NAMES[..args.nodes.into()];
@@ -133,7 +133,7 @@ pub async fn run(common: &GlobalArgs, args: DevArgs) -> Result<(), CliError> {
     let security_files =
         if args.secure { Some(DevSecurityFiles::create(&data_dir.join("access"))?) } else { None };
 
-    let (stop, stopped) = watch::channel(());
+    let (stop_tx, stop_signal) = watch::channel(());
     let mut nodes = JoinSet::new();
     for (name, listener) in names.iter().copied().zip(listeners) {
         let mut config = node_config(name, listener.address(), &addresses, data_dir)?;
@@ -146,30 +146,30 @@ pub async fn run(common: &GlobalArgs, args: DevArgs) -> Result<(), CliError> {
             config.node.durability = Durability::Os;
             module_cache::link_into(&config.node.data_dir);
         }
-        let mut stopped = stopped.clone();
+        let mut stop_signal = stop_signal.clone();
         nodes.spawn(async move {
-            let stopped = async move {
+            let stop_signal = async move {
                 // Shutdown is signalled by closing the channel; no value is ever sent.
-                while stopped.changed().await.is_ok() {}
+                while stop_signal.changed().await.is_ok() {}
             };
             // Development nodes never reload their config.
             let (_, reloads) = watch::channel(config.clone());
-            let result = serve::run_node(config, listener, stopped, reloads).await;
+            let result = serve::run_node(config, listener, stop_signal, reloads).await;
             result.map_err(|source| CliError::Node { node: name.to_owned(), source })
         });
     }
-    drop(stopped);
+    drop(stop_signal);
 
     let outcome = tokio::select! {
-        Some(joined) = nodes.join_next() => flatten_join_result(joined),
+        Some(join_result) = nodes.join_next() => flatten_join_result(join_result),
         outcome = announce_and_wait(&output, &endpoints, data_dir, args.data_dir.is_some(), security_files) => outcome,
     };
     // Stop all nodes after a shutdown signal or the failure of any node.
     serve::exit_on_second_signal();
-    drop(stop);
+    drop(stop_tx);
     let mut results = Vec::new();
-    while let Some(joined) = nodes.join_next().await {
-        results.push(flatten_join_result(joined));
+    while let Some(join_result) = nodes.join_next().await {
+        results.push(flatten_join_result(join_result));
     }
     outcome?;
     results.into_iter().collect()
@@ -183,8 +183,8 @@ fn temporary_dir() -> Result<tempfile::TempDir, CliError> {
 /// Fails if `data_dir` belongs to a cluster with more nodes, because the started nodes would wait
 /// for the missing ones.
 fn check_node_count(data_dir: &Path, nodes: usize) -> Result<(), CliError> {
-    let mut others = NODE_NAMES[nodes..].iter();
-    match others.rposition(|name| data_dir.join(name).exists()) {
+    let mut unused_names = NODE_NAMES[nodes..].iter();
+    match unused_names.rposition(|name| data_dir.join(name).exists()) {
         None => Ok(()),
         Some(last_index) => Err(CliError::Usage(format!(
             "{} has the data of {count} nodes; start them with --nodes {count}, or choose \
@@ -197,9 +197,9 @@ fn check_node_count(data_dir: &Path, nodes: usize) -> Result<(), CliError> {
 
 /// Returns the result of a node's task, converting a panic into an error.
 fn flatten_join_result(
-    joined: Result<Result<(), CliError>, tokio::task::JoinError>,
+    join_result: Result<Result<(), CliError>, tokio::task::JoinError>,
 ) -> Result<(), CliError> {
-    joined.unwrap_or_else(|panic| {
+    join_result.unwrap_or_else(|panic| {
         Err(CliError::Node { node: "(unknown)".to_owned(), source: panic.into() })
     })
 }
@@ -253,7 +253,7 @@ async fn announce_and_wait(
     let startup = async {
         let credentials = match security_files {
             Some(security_files) => {
-                let opened = tokio::time::timeout(
+                let credentials_result = tokio::time::timeout(
                     READY_TIMEOUT,
                     security_files.create_credentials(endpoints),
                 )
@@ -262,7 +262,7 @@ async fn announce_and_wait(
                     seconds: READY_TIMEOUT.as_secs(),
                     detail: "failed to create an access key on any node".to_owned(),
                 };
-                Some(opened.map_err(timed_out)??)
+                Some(credentials_result.map_err(timed_out)??)
             }
             None => None,
         };
@@ -281,15 +281,15 @@ async fn announce_and_wait(
             .map(|(name, endpoint)| json!({ "name": name, "endpoint": endpoint }))
             .collect();
         let mut summary = json!({ "nodes": nodes, "data_dir": data_dir.to_string_lossy() });
-        if let Some(DevCredentials { curl_config, files, .. }) = &credentials {
+        if let Some(DevCredentials { curl_config, key_and_ca_paths, .. }) = &credentials {
             summary["curl_config"] = json!(curl_config.to_string_lossy());
-            summary["key_file"] = json!(files[0].to_string_lossy());
-            summary["ca"] = json!(files[1].to_string_lossy());
+            summary["key_file"] = json!(key_and_ca_paths[0].to_string_lossy());
+            summary["ca"] = json!(key_and_ca_paths[1].to_string_lossy());
         }
         output.json(&summary)?;
     } else {
         let mut examples = example_commands(endpoints, data_dir, is_persistent);
-        if let Some(DevCredentials { curl_config, files, .. }) = &credentials {
+        if let Some(DevCredentials { curl_config, key_and_ca_paths, .. }) = &credentials {
             // Pass the access key and CA in a curl config file, because other users can see
             // command-line arguments.
             examples = examples.replace("curl ", &format!("curl -K {} ", curl_config.display()));
@@ -297,8 +297,8 @@ async fn announce_and_wait(
                 "\n# The same with the CLI.\nkinfold get profiles alice --endpoint {} --key-file \
                  {} --ca {}\n",
                 endpoints[0],
-                files[0].display(),
-                files[1].display()
+                key_and_ca_paths[0].display(),
+                key_and_ca_paths[1].display()
             ));
         }
         output.line(&examples)?;
@@ -310,7 +310,7 @@ async fn announce_and_wait(
 /// partitions.
 async fn wait_until_all_ready(endpoints: &[String], access: &Access) -> Result<(), CliError> {
     let mut last_reason = String::new();
-    let polling = async {
+    let poll_all_nodes = async {
         for endpoint in endpoints {
             let client = Client::with_access(endpoint, DEFAULT_TIMEOUT, access)?;
             while let Err(reason) = check_ready(&client, endpoints.len()).await {
@@ -320,14 +320,14 @@ async fn wait_until_all_ready(endpoints: &[String], access: &Access) -> Result<(
         }
         Ok(())
     };
-    let result = tokio::time::timeout(READY_TIMEOUT, polling).await;
+    let result = tokio::time::timeout(READY_TIMEOUT, poll_all_nodes).await;
     result.unwrap_or_else(|_| {
         Err(CliError::NotReady { seconds: READY_TIMEOUT.as_secs(), detail: last_reason })
     })
 }
 
-/// Checks that a node is ready and sees a fully replicated cluster of `count` nodes. The error is
-/// the reason why not.
+/// Checks that a node is ready and sees a fully replicated cluster of `count` nodes. Returns an
+/// error that describes the first unmet condition.
 async fn check_ready(client: &Client, count: usize) -> Result<(), String> {
     let readiness = client.get("/readyz").await.map_err(|error| error.to_string())?;
     if readiness.status != StatusCode::OK {
@@ -335,12 +335,12 @@ async fn check_ready(client: &Client, count: usize) -> Result<(), String> {
     }
     let cluster = client.get("/v1/cluster").await.map_err(|error| error.to_string())?;
     let view: Value = cluster.json().map_err(|error| error.to_string())?;
-    let up = array_field(&view, "members")
+    let up_count = array_field(&view, "members")
         .iter()
         .filter(|member| member["status"] == "up" && member["up"] == true)
         .count();
-    if up < count {
-        return Err(format!("only {up} of {count} nodes are up"));
+    if up_count < count {
+        return Err(format!("only {up_count} of {count} nodes are up"));
     }
     match view["under_replicated"].as_u64() {
         Some(0) => Ok(()),

@@ -23,7 +23,8 @@ const TMPFS_DIR: &str = "/dev/shm";
 const MIN_TMPFS_FREE_BYTES: u64 = 1 << 30;
 /// Name prefix of temporary data directories. The PID namespace and PID follow it.
 const TEMP_DIR_PREFIX: &str = "kinfold-dynamodb-";
-/// Use few partitions, because a scan queries each one and a stream has one shard per partition.
+/// Config of the local DynamoDB node. It has few partitions, because a scan queries every partition
+/// and a stream has one shard per partition.
 const CLUSTER_CONFIG: &str = "[cluster]\npartitions = 4\n";
 
 const EXAMPLES: &str = "\
@@ -54,9 +55,10 @@ pub struct DynamoDbArgs {
 
 /// Creates a temporary data directory, preferably on tmpfs.
 fn create_temp_dir() -> Result<tempfile::TempDir, CliError> {
-    let free = rustix::fs::statvfs(TMPFS_DIR)
+    let free_bytes = rustix::fs::statvfs(TMPFS_DIR)
         .map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
-    let parent = if free >= MIN_TMPFS_FREE_BYTES { TMPFS_DIR.into() } else { std::env::temp_dir() };
+    let parent =
+        if free_bytes >= MIN_TMPFS_FREE_BYTES { TMPFS_DIR.into() } else { std::env::temp_dir() };
     remove_orphans(&parent);
     let name = format!("{TEMP_DIR_PREFIX}{}-{}-", pid_namespace_id(), std::process::id());
     let dir = tempfile::Builder::new().prefix(&name).tempdir_in(&parent);
@@ -85,7 +87,7 @@ fn remove_orphans(parent: &Path) {
     }
 }
 
-pub async fn run(common: &GlobalArgs, args: DynamoDbArgs) -> Result<(), CliError> {
+pub async fn run(global_args: &GlobalArgs, args: DynamoDbArgs) -> Result<(), CliError> {
     args.log.init_logging("warn")?;
     let listener = serve::bind(SocketAddr::new(args.host, args.port))?;
     let temp_dir = args.data_dir.is_none().then(create_temp_dir).transpose()?;
@@ -104,8 +106,9 @@ pub async fn run(common: &GlobalArgs, args: DynamoDbArgs) -> Result<(), CliError
     };
     let mut config = Config::parse(CLUSTER_CONFIG, "dynamodb", settings)?;
     config.node.has_built_ins = false;
-    let (output, endpoint) = (common.output(), format!("http://{local_addr}"));
-    // The endpoint can be announced already, because early requests wait until the node is ready.
+    let (output, endpoint) = (global_args.output(), format!("http://{local_addr}"));
+    // Print the endpoint before starting the node: the port is already bound, and early requests
+    // wait until the node is ready.
     match (output.json, &args.data_dir) {
         (true, _) => output.json(&json!({ "endpoint": endpoint }))?,
         (false, data_dir) => output.line(&format!(
@@ -119,13 +122,13 @@ pub async fn run(common: &GlobalArgs, args: DynamoDbArgs) -> Result<(), CliError
                 .map_or("removed on exit".into(), |dir| format!("kept in {}", dir.display()))
         ))?,
     }
-    let stopped = async {
+    let stop_signal = async {
         if serve::shutdown_signal().await.is_ok() {
             serve::exit_on_second_signal();
         }
     };
     // This node never reloads its config.
     let (_, reloads) = watch::channel(config.clone());
-    let result = serve::run_node(config, listener, stopped, reloads).await;
+    let result = serve::run_node(config, listener, stop_signal, reloads).await;
     result.map_err(|source| CliError::Node { node: "dynamodb".to_owned(), source })
 }

@@ -36,20 +36,20 @@ fn is_kubernetes_service_var(name: &str, value: &str) -> bool {
 }
 
 fn unknown_var_warnings(variables: impl Iterator<Item = (String, String)>) -> Vec<String> {
-    let prefixed = variables.filter(|(name, value)| {
+    let kinfold_vars = variables.filter(|(name, value)| {
         name.starts_with(ENV_VAR_PREFIX) && !is_kubernetes_service_var(name, value)
     });
-    let mut prefixed = prefixed.map(|(name, _)| name).peekable();
-    if prefixed.peek().is_none() {
+    let mut kinfold_vars = kinfold_vars.map(|(name, _)| name).peekable();
+    if kinfold_vars.peek().is_none() {
         return Vec::new();
     }
-    let recognized = recognized_env_vars();
-    let names: Vec<&str> = recognized.iter().map(String::as_str).collect();
-    let unknown = prefixed.filter(|name| !recognized.contains(name));
+    let recognized_names = recognized_env_vars();
+    let names: Vec<&str> = recognized_names.iter().map(String::as_str).collect();
+    let unknown_names = kinfold_vars.filter(|name| !recognized_names.contains(name));
     let warning = |name| {
         format!("ignoring unknown variable {name}; supported variables: {}", names.join(", "))
     };
-    unknown.map(warning).collect()
+    unknown_names.map(warning).collect()
 }
 
 /// Returns a warning for each `KINFOLD_*` variable in the environment that no command reads.
@@ -63,8 +63,9 @@ mod tests {
     use super::*;
 
     fn warnings_for(variables: &[(&str, &str)]) -> Vec<String> {
-        let owned = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
-        unknown_var_warnings(owned)
+        let owned_vars =
+            variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+        unknown_var_warnings(owned_vars)
     }
 
     #[test]

@@ -51,10 +51,12 @@ pub enum CliError {
         reason: String,
         context: String,
     },
-    /// A module violates a merge law. The counterexample has already been printed.
+    /// A merge module's result depends on the order, grouping or repetition of its inputs. The
+    /// counterexample has already been printed.
     #[error("{module} is not lawful: {law} does not hold; {advice}")]
     LawViolated { module: String, law: String, advice: &'static str },
-    /// The law check could not run any cases for a module. The reason has already been printed.
+    /// The property tests of a merge module could not run any cases. The reason has already been
+    /// printed.
     #[error("{module} could not be checked: implement samples in the module, or use --samples DIR")]
     Unchecked { module: String },
     /// A dry run found that the new module changes read results. The differences have already been
@@ -64,7 +66,8 @@ pub enum CliError {
              {summary}"
     )]
     DryRunDiffers { table: String, summary: String, tried: u64 },
-    /// A module cannot merge or read some stored items. These have already been listed.
+    /// A dry run found stored items that a module cannot merge or read. The items have already been
+    /// printed.
     #[error(
         "{name} fails on {failed} of the {tried} items that it must merge or read; push a fixed \
          version, or roll back: kinfold reconciler rollback {name}"
@@ -176,7 +179,8 @@ impl CliError {
         match self {
             CliError::Client(error) if error.is_unavailable() => EXIT_UNAVAILABLE,
             CliError::Backup(error) if error.is_unavailable() => EXIT_UNAVAILABLE,
-            // The config file is invalid, so restarting would not help.
+            // Use exit code 2 (config error) for an invalid table in the config file, because
+            // restarting the node would not help.
             CliError::Node { source, .. }
                 if matches!(source.downcast_ref(), Some(AdminError::InvalidTable(_))) =>
             {
@@ -253,24 +257,27 @@ impl CliError {
         let code = text("code");
         CliError::Rejected {
             status: status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
-            hint: hint(&code, None),
+            hint: remedy_hint(&code, None),
             code,
             detail: text("detail"),
         }
     }
 
-    /// Adds to a batch rejection how many requests were already sent in earlier batches.
-    pub fn with_batch_offset(self, sent: usize) -> CliError {
+    /// Extends a batch rejection's message with `sent_count`, the number of requests already sent
+    /// in earlier batches.
+    pub fn with_batch_offset(self, sent_count: usize) -> CliError {
         match self {
-            CliError::Rejected { status, code, detail, hint } if sent > 0 => CliError::Rejected {
-                status,
-                code,
-                detail: format!(
-                    "the first {sent} requests were sent before this batch, whose request \
+            CliError::Rejected { status, code, detail, hint } if sent_count > 0 => {
+                CliError::Rejected {
+                    status,
+                    code,
+                    detail: format!(
+                        "the first {sent_count} requests were sent before this batch, whose request \
                      indexes restart at 0: {detail}"
-                ),
-                hint,
-            },
+                    ),
+                    hint,
+                }
+            }
             other => other,
         }
     }
@@ -292,7 +299,7 @@ impl CliError {
             });
         CliError::Rejected {
             status: reply.status,
-            hint: hint(&code, reply.header("retry-after")),
+            hint: remedy_hint(&code, reply.header("retry-after")),
             detail: match &*code {
                 // Refer to the CLI flag instead of the query parameter.
                 "needs_confirm" => detail.replace("?confirm=", "--confirm "),
@@ -317,7 +324,7 @@ fn is_path_unknown(code: &str) -> bool {
 }
 
 /// Returns the suggested remedy for an error code, or an empty string if there is none.
-fn hint(code: &str, retry_after: Option<&str>) -> String {
+fn remedy_hint(code: &str, retry_after: Option<&str>) -> String {
     let advice = match code {
         _ if is_path_unknown(code) => {
             "check that --endpoint is a kinfold node and that any proxy forwards paths unchanged"

@@ -6,8 +6,8 @@ use serde_json::Value;
 use super::error::CliError;
 use super::output::{Output, array_field, cell, decode_base64, preview};
 
-/// Number of characters shown of a dot's node id and epoch. Enough to distinguish the siblings of
-/// one item.
+/// Number of characters shown of the node id and epoch in a dot (a write's unique id). Enough to
+/// distinguish the siblings of one item.
 const DOT_PREFIX_CHARS: usize = 4;
 
 /// Abbreviates a dot (`node.epoch:counter`) for display. JSON output keeps the full dot.
@@ -16,14 +16,14 @@ fn short_dot(dot: &Value) -> String {
     let Some((actor, counter)) = text.rsplit_once(':') else {
         return text;
     };
-    let short = |part: &str| part.chars().take(DOT_PREFIX_CHARS).collect::<String>();
+    let abbreviate = |part: &str| part.chars().take(DOT_PREFIX_CHARS).collect::<String>();
     match actor.split_once('.') {
-        Some((node, epoch)) => format!("{}.{}:{counter}", short(node), short(epoch)),
+        Some((node, epoch)) => format!("{}.{}:{counter}", abbreviate(node), abbreviate(epoch)),
         None => text,
     }
 }
 
-fn names(value: &Value, key: &str) -> String {
+fn join_array_field(value: &Value, key: &str) -> String {
     let names: Vec<String> = array_field(value, key).iter().map(cell).collect();
     if names.is_empty() { "-".to_owned() } else { names.join(" ") }
 }
@@ -39,7 +39,7 @@ fn sibling_row(sibling: &Value) -> Vec<String> {
             cell(&sibling["size_bytes"])
         },
         cell(&sibling["content_type"]),
-        names(sibling, "held_by"),
+        join_array_field(sibling, "held_by"),
     ]
 }
 
@@ -102,13 +102,13 @@ pub fn print_explanation(output: &Output, explanation: &Value) -> Result<(), Cli
     if value.is_null() && explanation["content_type"].is_null() {
         return Ok(());
     }
-    let displayed = match value.as_str() {
+    let value_text = match value.as_str() {
         Some(text) if explanation["value_base64"] == true => {
             preview(&decode_base64(text).unwrap_or_default())
         }
         _ => value.to_string(),
     };
-    output.line(&format!("value   {displayed}"))
+    output.line(&format!("value   {value_text}"))
 }
 
 #[cfg(test)]

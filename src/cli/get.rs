@@ -49,8 +49,8 @@ pub struct GetArgs {
     quorum: QuorumArgs,
 }
 
-pub async fn run(common: &GlobalArgs, args: GetArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, args: GetArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     let name = ItemName { table: args.table, partition_key: args.key, sort_key: args.sort_key };
     let mut request = args.quorum.apply(Request::get(name.path()));
     if args.siblings {
@@ -59,7 +59,7 @@ pub async fn run(common: &GlobalArgs, args: GetArgs) -> Result<(), CliError> {
     if args.explain {
         request = request.query("explain", "true");
     }
-    let client = common.client_with_timeout(args.quorum.timeout_ms)?;
+    let client = global_args.client_with_timeout(args.quorum.timeout_ms)?;
     let reply = client.send(request).await?;
     if args.explain {
         let explanation: Value = expect_success(reply)?.json()?;
@@ -104,7 +104,7 @@ fn print_siblings(output: &Output, reply: &Reply) -> Result<(), CliError> {
     let rows = array_field(&response, "siblings")
         .iter()
         .map(|sibling| {
-            let (bytes, displayed) = match sibling["value"].as_str().map(decode_base64) {
+            let (bytes, value_preview) = match sibling["value"].as_str().map(decode_base64) {
                 Some(Some(value)) => (value.len().to_string(), preview(&value)),
                 Some(None) => ("?".to_owned(), "not base64".to_owned()),
                 None => ("-".to_owned(), "deleted".to_owned()),
@@ -114,7 +114,7 @@ fn print_siblings(output: &Output, reply: &Reply) -> Result<(), CliError> {
                 cell(&sibling["written_at"]),
                 cell(&sibling["content_type"]),
                 bytes,
-                displayed,
+                value_preview,
             ]
         })
         .collect();

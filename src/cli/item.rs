@@ -39,15 +39,15 @@ impl ItemName {
 
     /// Formats the item name for messages, as in `carts/alice`.
     pub fn display(&self) -> String {
-        self.joined("/")
+        self.join_with("/")
     }
 
     /// Formats the item name as command arguments, as in `carts alice`.
     pub fn as_arguments(&self) -> String {
-        self.joined(" ")
+        self.join_with(" ")
     }
 
-    fn joined(&self, separator: &str) -> String {
+    fn join_with(&self, separator: &str) -> String {
         let mut text = format!("{}{separator}{}", self.table, self.partition_key.to_string_lossy());
         if let Some(sort_key) = &self.sort_key {
             text.push_str(separator);
@@ -165,7 +165,7 @@ impl ContextArgs {
             Err(CliError::File { source, .. }) if source.kind() == ErrorKind::NotFound => {
                 Ok(request)
             }
-            applied => applied,
+            result => result,
         }
     }
 
@@ -185,7 +185,8 @@ pub struct IfMatchArgs {
 
 impl IfMatchArgs {
     /// Sends a write with its precondition, if any. A conditional write is retried until its
-    /// outcome is known, because rerunning the command would fail on the first attempt's own write.
+    /// outcome is known: if the first attempt was applied, rerunning the command would fail the
+    /// precondition.
     pub async fn send(
         &self,
         client: &Client,
@@ -239,8 +240,8 @@ pub fn read_input(path: Option<&Path>) -> Result<Vec<u8>, CliError> {
 /// Guesses the content type of a value: JSON, UTF-8 text or binary.
 pub fn guess_content_type(value: &[u8]) -> &'static str {
     let first = value.trim_ascii_start().first();
-    let structured = matches!(first, Some(b'{' | b'['));
-    if structured && serde_json::from_slice::<serde::de::IgnoredAny>(value).is_ok() {
+    let looks_like_json = matches!(first, Some(b'{' | b'['));
+    if looks_like_json && serde_json::from_slice::<serde::de::IgnoredAny>(value).is_ok() {
         "application/json"
     } else if std::str::from_utf8(value).is_ok() {
         "text/plain; charset=utf-8"
@@ -266,7 +267,8 @@ pub fn with_content_type(value: Vec<u8>) -> (Vec<u8>, &'static str) {
 #[derive(Serialize)]
 struct ValueJson<'a> {
     value: String,
-    /// The value as embedded JSON if it is JSON, so that scripts need not decode base64.
+    /// The item's value embedded as JSON, so that scripts need not decode base64. `None` unless the
+    /// value is JSON.
     json: Option<&'a RawValue>,
     content_type: &'a str,
     context: Option<&'a str>,
@@ -317,9 +319,10 @@ pub fn print_write_result(output: &Output, reply: &Reply, message: &str) -> Resu
     }
     let version = version(reply);
     if output.json {
-        let written =
+        let write_result =
             WriteResultJson { context: reply.context(), etag: reply.header("etag"), version };
-        return output.line(&serde_json::to_string(&written).expect("the output is serializable"));
+        return output
+            .line(&serde_json::to_string(&write_result).expect("the output is serializable"));
     }
     match version {
         Some(version) => output.info(&format!("{message}, version {version}")),

@@ -28,7 +28,8 @@ Examples:
   kinfold list orders alice --prefix 2026-12 --reverse --limit 10
   kinfold list profiles --all --json > profiles.ndjson";
 
-/// How long a stream may be silent. A page takes about a second, and longer under backpressure.
+/// Maximum time without data on a streamed scan. A page takes about a second, and longer under
+/// backpressure.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Rows per printed table with `--all`. Equal to a node's page size.
 const ROWS_PER_TABLE: usize = 1_000;
@@ -124,9 +125,9 @@ impl ListArgs {
     }
 }
 
-pub async fn run(common: &GlobalArgs, args: ListArgs) -> Result<(), CliError> {
-    let output = common.output();
-    let client = common.client_with_timeout(args.quorum.timeout_ms)?;
+pub async fn run(global_args: &GlobalArgs, args: ListArgs) -> Result<(), CliError> {
+    let output = global_args.output();
+    let client = global_args.client_with_timeout(args.quorum.timeout_ms)?;
     if args.all {
         return stream_all(&output, &client, &args).await;
     }
@@ -162,31 +163,32 @@ pub async fn run(common: &GlobalArgs, args: ListArgs) -> Result<(), CliError> {
 /// Streams and prints all items. If the stream ends early, resumes from the last cursor.
 async fn stream_all(output: &Output, client: &Client, args: &ListArgs) -> Result<(), CliError> {
     let mut cursor = args.cursor.clone();
-    let mut remaining = args.limit;
+    let mut remaining_limit = args.limit;
     let mut attempts = 0;
     loop {
-        let request =
-            args.request(cursor.as_deref(), remaining).header(ACCEPT, "application/x-ndjson")?;
-        let mut printer = StreamPrinter::new(output, remaining);
+        let request = args
+            .request(cursor.as_deref(), remaining_limit)
+            .header(ACCEPT, "application/x-ndjson")?;
+        let mut printer = StreamPrinter::new(output, remaining_limit);
         let reply =
             client.lines(request, STREAM_IDLE_TIMEOUT, |line| printer.handle_line(line)).await;
-        // Completed pages are valid even if the stream then failed.
+        // Print the completed pages even if the stream then failed.
         printer.flush();
         let StreamPrinter {
-            remaining: still_remaining,
+            remaining_limit: updated_limit,
             output_error,
-            ended,
+            is_finished,
             cursor: last_cursor,
             ..
         } = printer;
         if let Some(error) = output_error {
             return Err(error);
         }
-        remaining = still_remaining;
+        remaining_limit = updated_limit;
         if last_cursor.is_some() {
             (cursor, attempts) = (last_cursor, 0);
         }
-        if ended || remaining == Some(0) {
+        if is_finished || remaining_limit == Some(0) {
             return Ok(());
         }
         attempts += 1;
@@ -205,10 +207,10 @@ async fn stream_all(output: &Output, client: &Client, args: &ListArgs) -> Result
 struct StreamPrinter<'a> {
     output: &'a Output,
     rows: Vec<Value>,
-    remaining: Option<u64>,
+    remaining_limit: Option<u64>,
     /// The cursor after the last printed item.
     cursor: Option<String>,
-    ended: bool,
+    is_finished: bool,
     output_error: Option<CliError>,
     /// Items whose page cursor has not arrived yet. They are held back so that a retry does not
     /// print duplicates.
@@ -216,29 +218,30 @@ struct StreamPrinter<'a> {
 }
 
 impl<'a> StreamPrinter<'a> {
-    fn new(output: &'a Output, remaining: Option<u64>) -> Self {
+    fn new(output: &'a Output, remaining_limit: Option<u64>) -> Self {
         StreamPrinter {
             output,
             rows: Vec::new(),
-            remaining,
+            remaining_limit,
             cursor: None,
-            ended: false,
+            is_finished: false,
             output_error: None,
             pending_items: Vec::new(),
         }
     }
 
     fn handle_line(&mut self, line: &[u8]) {
-        // Only the last line of a page starts with `cursor`; item lines start with their key.
+        // Buffer item lines until the page's final line, which is the only line that starts with
+        // `{"cursor"`.
         if !line.starts_with(b"{\"cursor\"") {
             return self.pending_items.push(line.to_owned());
         }
         let cursor_line: Value = serde_json::from_slice(line).unwrap_or_default();
         self.cursor = cursor_line["cursor"].as_str().map(str::to_owned);
-        self.ended = self.cursor.is_none();
+        self.is_finished = self.cursor.is_none();
         let page = std::mem::take(&mut self.pending_items);
-        if let Some(remaining) = &mut self.remaining {
-            *remaining = remaining.saturating_sub(page.len() as u64);
+        if let Some(remaining_limit) = &mut self.remaining_limit {
+            *remaining_limit = remaining_limit.saturating_sub(page.len() as u64);
         }
         for line in page {
             if self.output_error.is_some() {

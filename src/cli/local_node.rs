@@ -43,7 +43,8 @@ pub fn config_from_env() -> Option<Config> {
     if env_vars.iter().all(|name| env::var_os(name).is_none()) {
         return None;
     }
-    // If the variables are invalid, the node cannot be running either.
+    // Return `None` if the environment variables are invalid, because the local node could not have
+    // started with them.
     let env_args = EnvArgs::try_parse_from(["kinfold"]).ok()?;
     env_args.config_args.load().ok()
 }
@@ -64,7 +65,7 @@ fn target(config: &Config) -> anyhow::Result<DialTarget> {
     if config.tls.certificate.is_none() {
         return Ok(DialTarget::plain(address));
     }
-    let advertised = config.node.advertised(config.node.listen);
+    let advertised = config.node.advertised_address(config.node.listen);
     let host = advertised.rsplit_once(':').map_or("", |(host, _)| host);
     let authorities = config.tls.authorities.as_deref().map(TrustStore::from_file);
     let host = host.trim_matches(['[', ']']);

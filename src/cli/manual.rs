@@ -29,7 +29,7 @@ pub fn completions(args: &CompletionsArgs) -> Result<(), CliError> {
 }
 
 pub fn man(args: &ManArgs) -> Result<(), CliError> {
-    let written = std::fs::create_dir_all(&args.folder)
+    let write_result = std::fs::create_dir_all(&args.folder)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), &args.folder));
-    written.map_err(|source| CliError::File { path: args.folder.clone(), source })
+    write_result.map_err(|source| CliError::File { path: args.folder.clone(), source })
 }

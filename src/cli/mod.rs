@@ -142,7 +142,7 @@ impl GlobalArgs {
     }
 
     /// Returns client settings with the CA certificates from `--ca` and no access key.
-    fn tls_access(&self) -> Result<Access, CliError> {
+    fn tls_client_settings(&self) -> Result<Access, CliError> {
         let access = Access::default();
         match &self.ca {
             Some(ca) => Ok(access.with_authorities(ca)?),
@@ -151,8 +151,8 @@ impl GlobalArgs {
     }
 
     /// Returns client settings with the user's access key and CA certificates.
-    fn access(&self) -> Result<Access, CliError> {
-        let access = self.tls_access()?;
+    fn client_settings(&self) -> Result<Access, CliError> {
+        let access = self.tls_client_settings()?;
         let key = match (&self.key_file, self.key.as_deref()) {
             (Some(file), _) => Some(access::read_key(file)?),
             (None, Some("-")) => Some(access::read_key(Path::new("-"))?),
@@ -176,7 +176,7 @@ impl GlobalArgs {
 
     /// Returns a client that sends no access key, for requests signed with the cluster secret.
     fn client_without_key(&self) -> Result<Client, CliError> {
-        let access = self.tls_access()?;
+        let access = self.tls_client_settings()?;
         Ok(Client::with_access(&self.endpoint, DEFAULT_TIMEOUT, &access)?)
     }
 
@@ -185,7 +185,11 @@ impl GlobalArgs {
         let server_timeout = Duration::from_millis(timeout_ms.unwrap_or(0));
         // Let the server time out first, because its error response explains what failed.
         let timeout = server_timeout.saturating_add(Duration::from_secs(5));
-        Ok(Client::with_access(&self.endpoint, DEFAULT_TIMEOUT.max(timeout), &self.access()?)?)
+        Ok(Client::with_access(
+            &self.endpoint,
+            DEFAULT_TIMEOUT.max(timeout),
+            &self.client_settings()?,
+        )?)
     }
 
     fn output(&self) -> Output {
@@ -304,17 +308,20 @@ fn dispatch(cli: Cli) -> Result<(), CliError> {
         matches!(cli.command, Command::Serve(_) | Command::Dev(_) | Command::Dynamodb(_));
     if !runs_node {
         huge_pages::disable();
-        // Commands that run a node write these warnings to the node's log instead.
+        // Print warnings about unknown environment variables to stderr. Commands that run a node
+        // write them to the node's log instead.
         for warning in env_vars::warnings() {
             logging::print_to_stderr(&format!("kinfold: warning: {warning}"));
         }
     }
-    // Backup and restore do blocking reads on several threads.
+    // Run backup and restore at idle CPU priority and on a multi-threaded runtime, because they do
+    // blocking reads on several threads.
     let is_backup_or_restore = matches!(cli.command, Command::Backup(_) | Command::Restore(_));
     if is_backup_or_restore {
         scheduling::use_idle_priority();
     }
-    // A table copy keeps normal priority, because clients wait for its final phase.
+    // A table copy also needs several threads, but keeps normal CPU priority because client writes
+    // are blocked during its cutover.
     let is_table_copy = matches!(cli.command, Command::Table(table::TableCommand::Copy(_)));
     let mut builder = if runs_node || is_backup_or_restore || is_table_copy {
         tokio::runtime::Builder::new_multi_thread()
@@ -329,30 +336,30 @@ fn dispatch(cli: Cli) -> Result<(), CliError> {
 }
 
 async fn execute(cli: Cli) -> Result<(), CliError> {
-    let common = &cli.common;
+    let global_args = &cli.common;
     match cli.command {
-        Command::Serve(args) => serve::run(common, args).await,
-        Command::Dev(args) => dev::run(common, args).await,
-        Command::Dynamodb(args) => dynamodb::run(common, args).await,
-        Command::Get(args) => get::run(common, args).await,
-        Command::Put(args) => put::run(common, args).await,
-        Command::Delete(args) => delete::run(common, args).await,
-        Command::Op(args) => op::run(common, args).await,
-        Command::List(args) => list::run(common, *args).await,
-        Command::Batch(args) => batch::run(common, args).await,
-        Command::Transact(args) => transact::run(common, args).await,
-        Command::Changes(args) => changes::run(common, args).await,
-        Command::Backup(args) => backup::run(common, args).await,
-        Command::Restore(args) => restore::run(common, args).await,
-        Command::Import(args) => import_export::import::run(common, args).await,
-        Command::Export(args) => import_export::export::run(common, args).await,
-        Command::Table(command) => table::run(common, command).await,
-        Command::Reconciler(command) => reconciler::run(common, command).await,
-        Command::Cluster(command) => cluster::run(common, command).await,
-        Command::Access(command) => access::run(common, command).await,
-        Command::Bench(args) => bench::run(common, *args).await,
-        Command::Simulate(args) => simulate::run(common, &args),
-        Command::Config(command) => config::run(common, *command),
+        Command::Serve(args) => serve::run(global_args, args).await,
+        Command::Dev(args) => dev::run(global_args, args).await,
+        Command::Dynamodb(args) => dynamodb::run(global_args, args).await,
+        Command::Get(args) => get::run(global_args, args).await,
+        Command::Put(args) => put::run(global_args, args).await,
+        Command::Delete(args) => delete::run(global_args, args).await,
+        Command::Op(args) => op::run(global_args, args).await,
+        Command::List(args) => list::run(global_args, *args).await,
+        Command::Batch(args) => batch::run(global_args, args).await,
+        Command::Transact(args) => transact::run(global_args, args).await,
+        Command::Changes(args) => changes::run(global_args, args).await,
+        Command::Backup(args) => backup::run(global_args, args).await,
+        Command::Restore(args) => restore::run(global_args, args).await,
+        Command::Import(args) => import_export::import::run(global_args, args).await,
+        Command::Export(args) => import_export::export::run(global_args, args).await,
+        Command::Table(command) => table::run(global_args, command).await,
+        Command::Reconciler(command) => reconciler::run(global_args, command).await,
+        Command::Cluster(command) => cluster::run(global_args, command).await,
+        Command::Access(command) => access::run(global_args, command).await,
+        Command::Bench(args) => bench::run(global_args, *args).await,
+        Command::Simulate(args) => simulate::run(global_args, &args),
+        Command::Config(command) => config::run(global_args, *command),
         Command::Completions(args) => manual::completions(&args),
         Command::Man(args) => manual::man(&args),
     }

@@ -40,15 +40,15 @@ pub struct OpArgs {
     quorum: QuorumArgs,
 }
 
-pub async fn run(common: &GlobalArgs, args: OpArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, args: OpArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     let mut rest = args.rest;
     let operation = match rest.pop() {
         Some(dash) if dash == "-" => item::read_input(None)?,
         Some(operation) => operation.into_encoded_bytes(),
         None => return Err(CliError::Usage("no operation given".to_owned())),
     };
-    // Some editors add a byte-order mark.
+    // Convert the operation to plain UTF-8, because some editors add a byte order mark.
     let operation = match text::as_utf8(&operation) {
         Ok(utf8) => utf8.into_owned(),
         Err(error) => return Err(CliError::Usage(format!("invalid operation: {error}"))),
@@ -60,7 +60,7 @@ pub async fn run(common: &GlobalArgs, args: OpArgs) -> Result<(), CliError> {
     let path = format!("{}/operations", name.path());
     let request = Request::post(path, operation).content_type("application/json")?;
     let request = item::with_expiry(request, args.expires.as_deref());
-    let client = common.client_with_timeout(args.quorum.timeout_ms)?;
+    let client = global_args.client_with_timeout(args.quorum.timeout_ms)?;
     let reply = expect_success(client.send(args.quorum.apply(request)).await?)?;
     item::print_value(&output, &reply)
 }

@@ -78,18 +78,22 @@ impl Output {
             let cells = cells.map(String::as_str).chain([header[column]]);
             cells.map(longest_word).max().unwrap_or_default()
         };
-        let longest: Vec<u16> = (0..header.len()).map(longest_in_column).collect();
+        let longest_word_len: Vec<u16> = (0..header.len()).map(longest_in_column).collect();
         let mut table = self.build_table(header, rows);
-        // Some terminals report a width of 0.
+        // Get the terminal width, which is 0 if unknown or if the terminal reports 0.
         let width = table.width().unwrap_or_default();
-        let min_width = |longest: &u16| longest.min(&MAX_UNBROKEN_WORD_CHARS) + COLUMN_PADDING;
-        let needed: u16 = longest.iter().map(|longest| min_width(longest) + 1).sum();
-        if self.terminal && needed >= width {
-            // The table does not fit. Wrapped lines are easier to read without borders.
+        let min_width = |longest_word_len: &u16| {
+            longest_word_len.min(&MAX_UNBROKEN_WORD_CHARS) + COLUMN_PADDING
+        };
+        let required_width: u16 =
+            longest_word_len.iter().map(|longest_word_len| min_width(longest_word_len) + 1).sum();
+        if self.terminal && required_width >= width {
+            // Drop the borders if the table is wider than the terminal: wrapped lines are easier to
+            // read without them.
             table.load_style(presets::NOTHING);
         } else if self.terminal && width >= MIN_TERMINAL_WIDTH {
-            for (column, longest) in table.column_iter_mut().zip(longest) {
-                let min_width = Width::Fixed(min_width(&longest));
+            for (column, longest_word_len) in table.column_iter_mut().zip(longest_word_len) {
+                let min_width = Width::Fixed(min_width(&longest_word_len));
                 column.set_constraint(ColumnConstraint::LowerBoundary(min_width));
             }
             table.set_content_arrangement(ContentArrangement::Dynamic);
@@ -141,17 +145,17 @@ pub fn cell(value: &Value) -> String {
 
 /// Returns a truncated preview of a value: as text if it is printable, otherwise in hex.
 pub fn preview(bytes: &[u8]) -> String {
-    let printable = std::str::from_utf8(bytes)
+    let printable_text = std::str::from_utf8(bytes)
         .ok()
         .filter(|text| !text.chars().any(|c| c.is_control() && !c.is_whitespace()));
-    let (displayed, is_complete) = match printable {
+    let (preview_text, is_complete) = match printable_text {
         Some(text) => {
-            let flat: String = text
+            let single_line: String = text
                 .chars()
                 .take(PREVIEW_CHARS)
                 .map(|c| if c.is_whitespace() { ' ' } else { c })
                 .collect();
-            (flat, text.chars().count() <= PREVIEW_CHARS)
+            (single_line, text.chars().count() <= PREVIEW_CHARS)
         }
         None => {
             let max_bytes = PREVIEW_CHARS / 2 - 1;
@@ -159,7 +163,7 @@ pub fn preview(bytes: &[u8]) -> String {
             (format!("0x{hex}"), bytes.len() <= max_bytes)
         }
     };
-    if is_complete { displayed } else { displayed + "…" }
+    if is_complete { preview_text } else { preview_text + "…" }
 }
 
 /// Encodes bytes as standard base64, as used in JSON output and the HTTP API.

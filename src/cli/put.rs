@@ -82,18 +82,18 @@ impl PutArgs {
     }
 }
 
-pub async fn run(common: &GlobalArgs, mut args: PutArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, mut args: PutArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     let (sort_key, value) = args.sort_key_and_value()?;
     let name = ItemName { table: args.table, partition_key: args.key, sort_key };
     let (value, content_type) = match &args.content_type {
-        Some(explicit) => (value, explicit.as_str()),
+        Some(explicit_type) => (value, explicit_type.as_str()),
         None => item::with_content_type(value),
     };
     let request = Request::put(name.path(), value.clone()).content_type(content_type)?;
     let request = item::with_expiry(request, args.expires.as_deref());
     let request = args.context.apply_if_exists(args.quorum.apply(request))?;
-    let client = common.client_with_timeout(args.quorum.timeout_ms)?;
+    let client = global_args.client_with_timeout(args.quorum.timeout_ms)?;
     let reply = args.matching.send(&client, request, args.if_absent).await?;
     args.context.save(&reply)?;
     item::print_write_result(&output, &reply, &format!("stored {}", name.display()))

@@ -11,7 +11,7 @@ use kinfold_backup::restore::{self, RestorePlan, RestoreReport, TableRestoreFail
 use serde_json::{Value, json};
 
 use super::GlobalArgs;
-use super::backup::{pluralize, progress_reporter, run_blocking, sources};
+use super::backup::{cluster_clients, pluralize, progress_reporter, run_blocking};
 use super::error::CliError;
 use super::output::{Output, decode_base64};
 
@@ -74,11 +74,11 @@ pub struct RestoreArgs {
     skip_damaged: bool,
 }
 
-pub async fn run(common: &GlobalArgs, args: RestoreArgs) -> Result<(), CliError> {
+pub async fn run(global_args: &GlobalArgs, args: RestoreArgs) -> Result<(), CliError> {
     if let Some(into) = args.into.clone() {
-        return restore_into_live_table(common, args, into).await;
+        return restore_into_live_table(global_args, args, into).await;
     }
-    let output = common.output();
+    let output = global_args.output();
     let plan = RestorePlan {
         file: args.file.clone(),
         table: args.table.zip(args.new_name),
@@ -89,9 +89,11 @@ pub async fn run(common: &GlobalArgs, args: RestoreArgs) -> Result<(), CliError>
         dry_run: args.dry_run,
     };
     let is_dry_run = plan.dry_run;
-    let sources = sources(common)?;
+    let cluster_connections = cluster_clients(global_args)?;
     let mut on_progress = progress_reporter(&output);
-    let report = run_blocking(move || restore::restore(&plan, &sources, &mut on_progress)).await?;
+    let report =
+        run_blocking(move || restore::restore(&plan, &cluster_connections, &mut on_progress))
+            .await?;
     if output.json {
         let tables = report.tables.iter().map(|table| {
             json!({
@@ -103,18 +105,20 @@ pub async fn run(common: &GlobalArgs, args: RestoreArgs) -> Result<(), CliError>
                 "n": table.reduced_replication.map(|(_, n)| n),
             })
         });
-        let corrupt = report.corrupt_items.iter();
-        let corrupt = corrupt.map(|(name, reason)| json!({"name": name, "why": reason}));
-        let rejected = report.tables.iter().flat_map(|table| &table.rejected_items);
-        let rejected = rejected.map(|(name, reason)| json!({"name": name, "why": reason}));
+        let corrupt_items = report.corrupt_items.iter();
+        let corrupt_items =
+            corrupt_items.map(|(name, reason)| json!({"name": name, "why": reason}));
+        let rejected_items = report.tables.iter().flat_map(|table| &table.rejected_items);
+        let rejected_items =
+            rejected_items.map(|(name, reason)| json!({"name": name, "why": reason}));
         let failed = report.failed_tables.iter();
         let failed = failed.map(|failed| json!({"table": failed.name, "why": failed.reason}));
         output.json(&json!({
             "backup_finished_at": report.finished_at,
             "tables": tables.collect::<Vec<Value>>(),
             "gone": report.dropped_tables,
-            "damaged": corrupt.collect::<Vec<Value>>(),
-            "refused": rejected.collect::<Vec<Value>>(),
+            "damaged": corrupt_items.collect::<Vec<Value>>(),
+            "refused": rejected_items.collect::<Vec<Value>>(),
             "failed": failed.collect::<Vec<Value>>(),
             "keys": report.restored_access_keys,
             "keys_refused": report.access_key_error,
@@ -128,8 +132,8 @@ pub async fn run(common: &GlobalArgs, args: RestoreArgs) -> Result<(), CliError>
 
 /// Returns an error if any table or item failed to restore. The details have already been printed.
 fn check_complete(report: &RestoreReport) -> Result<(), CliError> {
-    let rejected: usize = report.tables.iter().map(|table| table.rejected_items.len()).sum();
-    let missing = [(report.failed_tables.len(), "table"), (rejected, "item")];
+    let rejected_items: usize = report.tables.iter().map(|table| table.rejected_items.len()).sum();
+    let missing = [(report.failed_tables.len(), "table"), (rejected_items, "item")];
     let missing = missing.iter().filter(|(count, _)| *count > 0);
     let missing: Vec<String> =
         missing.map(|(count, noun)| pluralize(*count as u64, noun)).collect();
@@ -199,23 +203,23 @@ fn print_report(output: &Output, report: &RestoreReport, is_dry_run: bool) -> Re
 
 /// Parses the `--at` timestamp into microseconds since the Unix epoch.
 fn parse_restore_time(text: Option<&str>) -> Result<Option<u64>, CliError> {
-    let point = text.map(|text| {
+    let timestamp_us = text.map(|text| {
         expires::parse_timestamp(text.trim()).ok_or_else(|| {
             CliError::Usage(format!(
                 "invalid --at {text:?}; expected a time like 2026-12-18T03:00:00Z"
             ))
         })
     });
-    point.transpose()
+    timestamp_us.transpose()
 }
 
 /// Restores the items of one partition key into a live table.
 async fn restore_into_live_table(
-    common: &GlobalArgs,
+    global_args: &GlobalArgs,
     args: RestoreArgs,
     target_table: String,
 ) -> Result<(), CliError> {
-    let output = common.output();
+    let output = global_args.output();
     let decoded_key = args.key_base64.as_deref();
     let decoded_key = decoded_key.map(|text| {
         decode_base64(text)
@@ -223,7 +227,7 @@ async fn restore_into_live_table(
     });
     // Here the global `--key` option is the partition key. In all other commands it refers to the
     // access key.
-    let partition_key = match (decoded_key.transpose()?, &common.key) {
+    let partition_key = match (decoded_key.transpose()?, &global_args.key) {
         (Some(key), None) => key,
         (None, Some(key)) => key.clone().into_bytes(),
         _ => {
@@ -231,7 +235,7 @@ async fn restore_into_live_table(
             return Err(CliError::Usage(text.to_owned()));
         }
     };
-    let common = GlobalArgs { key: None, ..common.clone() };
+    let global_args = GlobalArgs { key: None, ..global_args.clone() };
     let plan = live_restore::LiveRestorePlan {
         file: args.file,
         table: args.table.unwrap_or_default(),
@@ -244,11 +248,12 @@ async fn restore_into_live_table(
         dry_run: args.dry_run,
     };
     let is_dry_run = plan.dry_run;
-    let sources = sources(&common)?;
+    let cluster_connections = cluster_clients(&global_args)?;
     let mut on_progress = progress_reporter(&output);
-    let results =
-        run_blocking(move || live_restore::restore_items(&plan, &sources, &mut on_progress))
-            .await?;
+    let results = run_blocking(move || {
+        live_restore::restore_items(&plan, &cluster_connections, &mut on_progress)
+    })
+    .await?;
     if output.json {
         let items = results.iter().map(|ItemRestoreResult { name, action }| {
             json!({"item": name, "done": describe_action(action, false), "dry_run": is_dry_run})
@@ -263,12 +268,16 @@ async fn restore_into_live_table(
 
 /// Describes what the restore did with an item, or would do in a dry run.
 fn describe_action(action: &RestoreAction, is_dry_run: bool) -> String {
-    let would = if is_dry_run { "would be " } else { "" };
+    let dry_run_prefix = if is_dry_run { "would be " } else { "" };
     match action {
         RestoreAction::Unchanged => "is the same now".to_owned(),
-        RestoreAction::Written(1) => format!("{would}written"),
-        RestoreAction::Written(values) => format!("{would}written, with {values} siblings"),
-        RestoreAction::OperationsApplied(operations) => format!("{would}changed by {operations}"),
+        RestoreAction::Written(1) => format!("{dry_run_prefix}written"),
+        RestoreAction::Written(values) => {
+            format!("{dry_run_prefix}written, with {values} siblings")
+        }
+        RestoreAction::OperationsApplied(operations) => {
+            format!("{dry_run_prefix}changed by {operations}")
+        }
         RestoreAction::Expired => "has expired since, and stays away; see --expires".to_owned(),
         RestoreAction::Corrupt(reason) => format!("left out: {reason}"),
     }

@@ -156,7 +156,7 @@ impl From<NodeArgs> for NodeSettings {
     }
 }
 
-pub async fn run(common: &GlobalArgs, args: ServeArgs) -> Result<(), CliError> {
+pub async fn run(global_args: &GlobalArgs, args: ServeArgs) -> Result<(), CliError> {
     let mut config = args.config_args.load()?;
     config.node.as_new_cluster = args.as_new_cluster.map(Into::into);
     config.node.warn_on_bootstrap = true;
@@ -167,15 +167,15 @@ pub async fn run(common: &GlobalArgs, args: ServeArgs) -> Result<(), CliError> {
     raise_file_limit();
     let listener = bind(config.node.listen)?;
     let name = config.node.name.clone();
-    announce(&common.output(), &config, listener.address())?;
-    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let stopped = async move {
-        // Dropping the sender also signals shutdown.
-        let _ = stopped.await;
+    announce(&global_args.output(), &config, listener.address())?;
+    let (stop_tx, stop_rx) = tokio::sync::oneshot::channel::<()>();
+    let stop_rx = async move {
+        // Ignore the receive error: dropping the sender is the shutdown signal.
+        let _ = stop_rx.await;
     };
     let (config_sender, reloads) = watch::channel(config.clone());
     let reload_task = tokio::spawn(reload_on_hangup(args.config_args, config_sender));
-    let mut node = std::pin::pin!(run_node(config, listener, stopped, reloads));
+    let mut node = std::pin::pin!(run_node(config, listener, stop_rx, reloads));
     let mut signal = std::pin::pin!(listen_for_shutdown(exits_on_hangup()));
     let node_error = |source| CliError::Node { node: name.to_string(), source };
     tokio::select! {
@@ -184,22 +184,22 @@ pub async fn run(common: &GlobalArgs, args: ServeArgs) -> Result<(), CliError> {
     }
     reload_task.abort();
     exit_on_second_signal();
-    drop(stop);
+    drop(stop_tx);
     node.await.map_err(node_error)
 }
 
-fn announce(output: &Output, config: &Config, bound: SocketAddr) -> Result<(), CliError> {
+fn announce(output: &Output, config: &Config, bound_address: SocketAddr) -> Result<(), CliError> {
     if output.json {
         // Scripts that listen on port 0 read the actual endpoint from this line.
-        let printed = output.json(&json!({
+        let print_result = output.json(&json!({
             "name": &*config.node.name,
-            "endpoint": format!("http://{bound}"),
+            "endpoint": format!("http://{bound_address}"),
         }));
-        match printed {
+        match print_result {
             Err(error) if error.is_broken_pipe() => {
                 tracing::warn!("standard output is closed; continuing to serve");
             }
-            printed => printed?,
+            print_result => print_result?,
         }
     }
     for warning in &config.warnings {
@@ -209,7 +209,7 @@ fn announce(output: &Output, config: &Config, bound: SocketAddr) -> Result<(), C
     let data_dir = data_dir.unwrap_or_else(|_| config.node.data_dir.clone());
     tracing::info!(
         node = %config.node.name,
-        address = %bound,
+        address = %bound_address,
         data_dir = %data_dir.display(),
         "listening"
     );
@@ -260,7 +260,8 @@ pub async fn run_node(
 /// Returns whether SIGHUP means that the controlling terminal has closed, rather than a reload
 /// request.
 fn exits_on_hangup() -> bool {
-    // A process started with `nohup` must survive the closing of its terminal.
+    // Exit on SIGHUP only if there is a terminal and SIGHUP is not ignored: a process started with
+    // `nohup` must survive the closing of its terminal.
     std::fs::File::open("/dev/tty").is_ok() && !is_signal_ignored(libc::SIGHUP)
 }
 
@@ -277,14 +278,15 @@ async fn reload_on_hangup(config_args: NodeConfigArgs, config_sender: watch::Sen
     while hangups.recv().await.is_some() {
         supervisor::notify_reloading();
         match config_args.load() {
-            Ok(newer) => {
-                let filter = newer.node.log.clone();
+            Ok(reloaded_config) => {
+                let filter = reloaded_config.node.log.clone();
                 let filter = filter.as_deref().unwrap_or(DEFAULT_LOG_FILTER);
                 if let Err(error) = logging::reload_filter(filter) {
                     tracing::error!(%error, "failed to update the log filter");
                 }
                 let mut needs_restart = Vec::new();
-                config_sender.send_modify(|config| needs_restart = config.apply_reload(newer));
+                config_sender
+                    .send_modify(|config| needs_restart = config.apply_reload(reloaded_config));
                 log_reload(&needs_restart);
             }
             Err(error) => {
@@ -333,7 +335,7 @@ fn listen_for_shutdown(include_sighup: bool) -> impl Future<Output = Result<(), 
     async move {
         let (mut interrupt, mut terminate) = (interrupt?, terminate?);
         let mut hangup = hangup.transpose()?;
-        let hung_up = async {
+        let hangup_signal = async {
             match &mut hangup {
                 Some(hangup) => hangup.recv().await,
                 None => std::future::pending().await,
@@ -342,7 +344,7 @@ fn listen_for_shutdown(include_sighup: bool) -> impl Future<Output = Result<(), 
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
-            _ = hung_up => {}
+            _ = hangup_signal => {}
         }
         tracing::info!("stopping: finishing in-flight requests first");
         Ok(())

@@ -32,8 +32,8 @@ const DEFAULT_SEARCH_DURATION: Duration = Duration::from_secs(60);
 const MAX_THREADS: usize = 64;
 /// Exclusive upper bound for the first random seed, which keeps seeds easy to type.
 const MAX_RANDOM_SEED: u64 = 1 << 32;
-/// With at least this many seeds, a check that never ran fails the command. The rarest check runs
-/// in about one seed in twenty, so a smaller sample may miss it by chance.
+/// Minimum number of simulated seeds at which the command fails if some invariant check never ran.
+/// The rarest check runs in about one seed in twenty, so a smaller sample may miss it by chance.
 const FULL_COVERAGE_SEEDS: u64 = 200;
 const MS_PER_MINUTE: f64 = 60_000.0;
 const MS_PER_HOUR: f64 = 3_600_000.0;
@@ -137,8 +137,8 @@ impl SimulateArgs {
         plan
     }
 
-    /// Returns whether every check must have run in this many seeds. Flags that override the plans
-    /// can make a check inapplicable.
+    /// Returns whether a run of `seeds` seeds must have exercised every invariant check. False for
+    /// small samples, and if `--faults`, `--nodes` or `--minutes` could make a check inapplicable.
     fn expects_every_check(&self, seeds: u64) -> bool {
         let is_overridden = self.faults.is_some() || self.nodes.is_some() || self.minutes.is_some();
         seeds >= FULL_COVERAGE_SEEDS && !is_overridden
@@ -161,14 +161,14 @@ impl SimulateArgs {
 /// Results aggregated over all simulation runs.
 #[derive(Default)]
 struct SimulationTotals {
-    seeds: u64,
+    seed_count: u64,
     stats: RunResult,
-    failed: Vec<(u64, RunResult)>,
+    failed_runs: Vec<(u64, RunResult)>,
 }
 
 /// Runs `kinfold simulate`.
-pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub fn run(global_args: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     if args.minutes.is_some_and(|minutes| !(0.0..1e9).contains(&minutes)) {
         return Err(CliError::Usage("--minutes must be a non-negative number".to_owned()));
     }
@@ -181,17 +181,17 @@ pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
         None => is_open_ended.then_some(DEFAULT_SEARCH_DURATION),
     }
     .map(|time| time.as_millis() as u64);
-    let total = run_seeds(args, &range, time_limit_ms, &clock);
+    let totals = run_seeds(args, &range, time_limit_ms, &clock);
     let elapsed_real_ms = clock.now().monotonic_ms.max(1);
     if std::io::stderr().is_terminal() {
         eprint!("\x1b[K");
     }
-    let failures: Vec<FailedSeed> = total
-        .failed
+    let failures: Vec<FailedSeed> = totals
+        .failed_runs
         .iter()
         .map(|(seed, result)| FailedSeed::shrink(*seed, args.plan(*seed), result))
         .collect();
-    print_report(&output, &total, &failures, elapsed_real_ms)?;
+    print_report(&output, &totals, &failures, elapsed_real_ms)?;
     if args.trace {
         for failure in &failures {
             failure.print_trace(&output)?;
@@ -200,13 +200,16 @@ pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
     if let Some(first) = failures.first() {
         return Err(CliError::InvariantViolated {
             failed: failures.len(),
-            seeds: total.seeds,
+            seeds: totals.seed_count,
             first: first.command.clone(),
         });
     }
-    let never_ran = total.stats.coverage.never_ran();
-    if args.expects_every_check(total.seeds) && !never_ran.is_empty() {
-        return Err(CliError::ChecksNeverRan { checks: never_ran.join(", "), seeds: total.seeds });
+    let unexercised_checks = totals.stats.coverage.unevaluated_checks();
+    if args.expects_every_check(totals.seed_count) && !unexercised_checks.is_empty() {
+        return Err(CliError::ChecksNeverRan {
+            checks: unexercised_checks.join(", "),
+            seeds: totals.seed_count,
+        });
     }
     Ok(())
 }
@@ -217,36 +220,36 @@ fn run_seeds(
     time_limit_ms: Option<u64>,
     clock: &SystemClock,
 ) -> SimulationTotals {
-    let next = AtomicU64::new(range.start);
-    let stop = AtomicBool::new(false);
-    let total = Mutex::new(SimulationTotals::default());
+    let next_seed = AtomicU64::new(range.start);
+    let should_stop = AtomicBool::new(false);
+    let totals = Mutex::new(SimulationTotals::default());
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let seed_count = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
     let threads = args.threads.unwrap_or(cores).clamp(1, MAX_THREADS).min(seed_count);
     let worker = || {
         loop {
             let elapsed_ms = clock.now().monotonic_ms;
-            if stop.load(Ordering::Relaxed)
-                || time_limit_ms.is_some_and(|until| elapsed_ms >= until)
+            if should_stop.load(Ordering::Relaxed)
+                || time_limit_ms.is_some_and(|limit_ms| elapsed_ms >= limit_ms)
             {
                 return;
             }
-            let seed = next.fetch_add(1, Ordering::Relaxed);
+            let seed = next_seed.fetch_add(1, Ordering::Relaxed);
             if seed >= range.end {
                 return;
             }
             let result = explore::run_seed(seed, args.plan(seed));
-            let mut total = total.lock().expect("no thread panics while holding the lock");
-            total.seeds += 1;
-            total.stats.merge(&result);
+            let mut totals = totals.lock().expect("no thread panics while holding the lock");
+            totals.seed_count += 1;
+            totals.stats.merge(&result);
             if result.violation.is_some() {
-                // Failed runs are shrunk and reported after the search.
-                total.failed.push((seed, result));
-                if total.failed.len() >= explore::MAX_FAILURES {
-                    stop.store(true, Ordering::Relaxed);
+                // Record the failed run; it is minimized and reported after the search.
+                totals.failed_runs.push((seed, result));
+                if totals.failed_runs.len() >= explore::MAX_FAILURES {
+                    should_stop.store(true, Ordering::Relaxed);
                 }
             }
-            print_progress(&total, elapsed_ms, time_limit_ms);
+            print_progress(&totals, elapsed_ms, time_limit_ms);
         }
     };
     std::thread::scope(|scope| {
@@ -255,28 +258,29 @@ fn run_seeds(
         }
         worker();
     });
-    total.into_inner().expect("no thread panics while holding the lock")
+    totals.into_inner().expect("no thread panics while holding the lock")
 }
 
 /// Updates the progress line on stderr, if it is a terminal.
-fn print_progress(total: &SimulationTotals, elapsed_ms: u64, time_limit_ms: Option<u64>) {
+fn print_progress(totals: &SimulationTotals, elapsed_ms: u64, time_limit_ms: Option<u64>) {
     if !std::io::stderr().is_terminal() {
         return;
     }
-    let hours = total.stats.simulated_ms as f64 / MS_PER_HOUR;
+    let hours = totals.stats.simulated_ms as f64 / MS_PER_HOUR;
     let limit_suffix = time_limit_ms
         .map_or(String::new(), |time_limit_ms| format!(" of {}", time_limit_ms / 1000));
     eprint!(
         "\r{} s{limit_suffix}: {} seeds, {hours:.1} simulated hours, {} failed\x1b[K\r",
         elapsed_ms / 1000,
-        total.seeds,
-        total.failed.len()
+        totals.seed_count,
+        totals.failed_runs.len()
     );
     // Ignore errors, because progress output is optional.
     drop(std::io::stderr().flush());
 }
 
-/// A failing seed, with its shrunk plan and the command that reproduces it.
+/// A seed whose simulation failed, with the minimized simulation plan and the command that
+/// reproduces the failure.
 struct FailedSeed {
     seed: u64,
     plan: SimulationPlan,
@@ -327,11 +331,11 @@ fn format_detection_times(times_ms: &[u64]) -> String {
 
 fn print_report(
     output: &Output,
-    total: &SimulationTotals,
+    totals: &SimulationTotals,
     failures: &[FailedSeed],
     elapsed_real_ms: u64,
 ) -> Result<(), CliError> {
-    let stats = &total.stats;
+    let stats = &totals.stats;
     let simulated_hours = stats.simulated_ms as f64 / MS_PER_HOUR;
     let hours_per_hour = stats.simulated_ms as f64 / elapsed_real_ms as f64;
     let faults: BTreeMap<&str, u64> =
@@ -345,13 +349,13 @@ fn print_report(
             })
             .collect();
         return output.json(&json!({
-            "seeds": total.seeds,
+            "seeds": totals.seed_count,
             "simulated_hours": simulated_hours,
             "simulated_hours_per_hour": hours_per_hour,
             "events": stats.events,
             "operations": stats.operations,
             "acknowledged": stats.acknowledged_writes,
-            "unavailable": stats.unavailable,
+            "unavailable": stats.rejected_requests,
             "strict_answers": stats.strict_responses,
             "faults": faults,
             "checks": coverage.checks().collect::<BTreeMap<_, _>>(),
@@ -360,7 +364,7 @@ fn print_report(
                 "killed": percentiles_json(&detection.kill_detection_ms),
                 "silent": percentiles_json(&detection.silent_detection_ms),
                 "false_positives": detection.false_positives,
-                "excused": detection.excused_suspicions,
+                "excused": detection.fault_induced_suspicions,
                 "short_pauses": detection.short_pauses,
             },
             "failed": failed,
@@ -368,11 +372,14 @@ fn print_report(
     }
     output.line(&format!(
         "{} seeds, {simulated_hours:.2} simulated hours ({hours_per_hour:.0} per hour), {} events",
-        total.seeds, stats.events
+        totals.seed_count, stats.events
     ))?;
     output.line(&format!(
         "{} operations: {} writes acknowledged, {} rejected; {} responses from strict tables",
-        stats.operations, stats.acknowledged_writes, stats.unavailable, stats.strict_responses
+        stats.operations,
+        stats.acknowledged_writes,
+        stats.rejected_requests,
+        stats.strict_responses
     ))?;
     let counts: Vec<String> =
         faults.iter().map(|(name, count)| format!("{name} {count}")).collect();
@@ -388,7 +395,7 @@ fn print_report(
     ))?;
     output.line(&format!(
         "{} nodes wrongly marked down, {} because of a fault; {} pauses of up to 2 s",
-        detection.false_positives, detection.excused_suspicions, detection.short_pauses
+        detection.false_positives, detection.fault_induced_suspicions, detection.short_pauses
     ))?;
     for failure in failures {
         output.line(&format!("seed {} failed: {}", failure.seed, failure.description))?;

@@ -86,13 +86,14 @@ impl Args for SettingFlags {
 
 impl FromArgMatches for SettingFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given = names().filter_map(|name| {
+        let given_settings = names().filter_map(|name| {
             let value = matches.get_one::<Value>(name)?;
             Some((name.to_owned(), value.clone()))
         });
-        let mut settings: Map<String, Value> = given.collect();
+        let mut settings: Map<String, Value> = given_settings.collect();
         if settings.contains_key("reconciler") {
-            // Setting a reconciler without a digest clears any pinned version.
+            // When `--reconciler` is given without a digest, clear the table's pinned module
+            // version.
             settings.entry("reconciler_digest").or_insert(Value::Null);
         }
         Ok(SettingFlags(settings))
@@ -142,13 +143,13 @@ fn setting_flag(setting: &SettingInfo) -> Arg {
 /// Applies `changes` to the current definition, giving a complete definition for a PUT. Needed for
 /// new tables and for nodes without PATCH.
 fn merge_definition(
-    mut current: Map<String, Value>,
+    mut current_definition: Map<String, Value>,
     changes: Map<String, Value>,
 ) -> Map<String, Value> {
-    current.retain(|key, _| names().any(|name| name == key));
-    current.extend(changes);
-    current.retain(|_, value| !value.is_null());
-    current
+    current_definition.retain(|key, _| names().any(|name| name == key));
+    current_definition.extend(changes);
+    current_definition.retain(|_, value| !value.is_null());
+    current_definition
 }
 
 /// Parses `--indexes`, given as JSON or in the short form `name=/field+/field,…`.
@@ -174,11 +175,11 @@ fn number_or_text(text: String) -> Value {
     text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from)
 }
 
-pub async fn run(common: &GlobalArgs, command: TableCommand) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, command: TableCommand) -> Result<(), CliError> {
+    let output = global_args.output();
     let client = match &command {
-        TableCommand::Set(_) => common.client_with_timeout(Some(MODULE_CHANGE_TIMEOUT_MS))?,
-        _ => common.client()?,
+        TableCommand::Set(_) => global_args.client_with_timeout(Some(MODULE_CHANGE_TIMEOUT_MS))?,
+        _ => global_args.client()?,
     };
     match command {
         TableCommand::List => list(&output, &client).await,
@@ -187,7 +188,7 @@ pub async fn run(common: &GlobalArgs, command: TableCommand) -> Result<(), CliEr
             print_definition(&output, &reply.json()?)
         }
         TableCommand::Set(args) => set(&output, &client, &args).await,
-        TableCommand::Copy(args) => super::copy::run(common, args).await,
+        TableCommand::Copy(args) => super::copy::run(global_args, args).await,
         TableCommand::Delete { name, yes: false } => Err(CliError::Usage(format!(
             "deleting {name} deletes every item in it on every node; add --yes to confirm"
         ))),
@@ -228,7 +229,8 @@ async fn list(output: &Output, client: &Client) -> Result<(), CliError> {
     ];
     let mut header =
         vec!["table", "n", "r", "w", "reconciler", "quorum", "sort keys", "consistency"];
-    // Only show these columns if some table uses them. They explain why a table rejects writes.
+    // Show the `restoring` and `moved_to` columns only if some table sets them. Both explain why a
+    // table rejects writes.
     for (key, title) in [("restoring", "closed for"), ("moved_to", "moved to")] {
         if tables.iter().any(|table| !table[key].is_null()) {
             columns.push(key);
@@ -247,7 +249,7 @@ fn format_setting(table: &Value, key: &str) -> String {
     match &table[key] {
         Value::Null if key == consistency::CONSISTENCY_SETTING => "eventual".to_owned(),
         Value::String(run) if run.starts_with(COPY_SOURCE_PREFIX) => {
-            // Drop the run id that follows the comma.
+            // Show only the copy's source table: drop the copy run's id, which follows the comma.
             run.split(',').next().unwrap_or_default().to_owned()
         }
         value => cell(value),
@@ -279,21 +281,22 @@ async fn set(output: &Output, client: &Client, args: &SetArgs) -> Result<(), Cli
     let reply = match &args.file {
         Some(file) => send(Method::PUT, read_definition(file)?).await?,
         None => {
-            let patched = send(Method::PATCH, args.settings.0.clone()).await?;
-            match patched.status {
-                StatusCode::NOT_FOUND if patched.problem().code == "no_such_table" => {
+            let patch_response = send(Method::PATCH, args.settings.0.clone()).await?;
+            match patch_response.status {
+                StatusCode::NOT_FOUND if patch_response.problem().code == "no_such_table" => {
                     send(Method::PUT, merge_definition(Map::new(), args.settings.0.clone())).await?
                 }
                 // Release 0.1 does not support PATCH, so fall back to GET and PUT.
                 StatusCode::METHOD_NOT_ALLOWED => {
-                    let current = client.get(&table_path(&args.name)).await?;
-                    let current = match current.status {
+                    let current_definition = client.get(&table_path(&args.name)).await?;
+                    let current_definition = match current_definition.status {
                         StatusCode::NOT_FOUND => Map::new(),
-                        _ => expect_success(current)?.json()?,
+                        _ => expect_success(current_definition)?.json()?,
                     };
-                    send(Method::PUT, merge_definition(current, args.settings.0.clone())).await?
+                    send(Method::PUT, merge_definition(current_definition, args.settings.0.clone()))
+                        .await?
                 }
-                _ => patched,
+                _ => patch_response,
             }
         }
     };
@@ -334,14 +337,14 @@ mod tests {
     use serde_json::json;
 
     #[derive(Parser)]
-    struct Wrapper {
+    struct SetArgsParser {
         #[command(flatten)]
         set: SetArgs,
     }
 
     fn parse_flags(flags: &[&str]) -> Map<String, Value> {
         let arguments = ["set", "carts"].iter().chain(flags);
-        Wrapper::parse_from(arguments).set.settings.0
+        SetArgsParser::parse_from(arguments).set.settings.0
     }
 
     #[test]
@@ -354,8 +357,8 @@ mod tests {
             Value::Object(parse_flags(&["--reconciler", "or-set", "--max-value-bytes", "2MiB"])),
             json!({"reconciler": "or-set", "reconciler_digest": null, "max_value_bytes": "2MiB"})
         );
-        let pinned = ["--reconciler", "or-set", "--reconciler-digest", "sha256:0"];
-        assert_eq!(parse_flags(&pinned)["reconciler_digest"], "sha256:0");
+        let pinned_digest_flags = ["--reconciler", "or-set", "--reconciler-digest", "sha256:0"];
+        assert_eq!(parse_flags(&pinned_digest_flags)["reconciler_digest"], "sha256:0");
         assert!(parse_flags(&[]).is_empty());
     }
 
@@ -363,26 +366,35 @@ mod tests {
     fn file_conflicts_with_setting_flags() {
         for (flag, value) in [("--n", "3"), ("--check-values", "true")] {
             let arguments = ["set", "carts", "--file", "carts.json", flag, value];
-            let rejected = Wrapper::try_parse_from(arguments).map(|_| ());
-            let rejected = rejected.expect_err("the flags conflict").to_string();
-            assert!(rejected.contains(&format!("cannot be used with '{flag} ")), "{rejected}");
+            let parse_error = SetArgsParser::try_parse_from(arguments).map(|_| ());
+            let parse_error = parse_error.expect_err("the flags conflict").to_string();
+            assert!(
+                parse_error.contains(&format!("cannot be used with '{flag} ")),
+                "{parse_error}"
+            );
         }
     }
 
     #[test]
     fn merged_definition_applies_changes_to_current() {
-        let Value::Object(current) = json!({"name": "carts", "n": 3, "r": 2, "reconciler": "lww",
+        let Value::Object(current_definition) = json!({"name": "carts", "n": 3, "r": 2, "reconciler": "lww",
             "reconciler_digest": "sha256:0", "quorum": "strict", "folds_with": null})
         else {
             panic!("definitions are objects")
         };
         assert_eq!(
-            Value::Object(merge_definition(current.clone(), parse_flags(&["--r", "quorum"]))),
+            Value::Object(merge_definition(
+                current_definition.clone(),
+                parse_flags(&["--r", "quorum"])
+            )),
             json!({"n": 3, "r": "quorum", "reconciler": "lww", "reconciler_digest": "sha256:0",
                 "quorum": "strict"})
         );
         assert_eq!(
-            Value::Object(merge_definition(current, parse_flags(&["--reconciler", "none"]))),
+            Value::Object(merge_definition(
+                current_definition,
+                parse_flags(&["--reconciler", "none"])
+            )),
             json!({"n": 3, "r": 2, "reconciler": "none", "quorum": "strict"})
         );
     }

@@ -223,8 +223,8 @@ fn table_set_patches_only_given_flags() {
     run_cli(&url, &["table", "delete", "t", "--yes"]).unwrap();
     let requests = handle.join().unwrap();
     assert_eq!(requests[0].0, "PATCH /v1/tables/t HTTP/1.1");
-    let sent: serde_json::Value = serde_json::from_str(&requests[0].1).unwrap();
-    assert_eq!(sent, serde_json::json!({"w": "all"}));
+    let sent_body: serde_json::Value = serde_json::from_str(&requests[0].1).unwrap();
+    assert_eq!(sent_body, serde_json::json!({"w": "all"}));
     assert_eq!(requests[1].0, "DELETE /v1/tables/t?confirm=t HTTP/1.1");
 }
 
@@ -235,8 +235,8 @@ fn table_set_creates_missing_table() {
     run_cli(&url, &["table", "set", "t", "--reconciler", "lww"]).unwrap();
     let requests = handle.join().unwrap();
     assert_eq!(requests[1].0, "PUT /v1/tables/t HTTP/1.1");
-    let sent: serde_json::Value = serde_json::from_str(&requests[1].1).unwrap();
-    assert_eq!(sent, serde_json::json!({"reconciler": "lww"}));
+    let sent_body: serde_json::Value = serde_json::from_str(&requests[1].1).unwrap();
+    assert_eq!(sent_body, serde_json::json!({"reconciler": "lww"}));
 }
 
 #[test]
@@ -249,8 +249,8 @@ fn table_set_falls_back_to_put_without_patch_support() {
     run_cli(&url, &["table", "set", "t", "--w", "all"]).unwrap();
     let requests = handle.join().unwrap();
     assert_eq!(requests[2].0, "PUT /v1/tables/t HTTP/1.1");
-    let sent: serde_json::Value = serde_json::from_str(&requests[2].1).unwrap();
-    assert_eq!(sent, serde_json::json!({"n": 3, "r": 2, "w": "all"}));
+    let sent_body: serde_json::Value = serde_json::from_str(&requests[2].1).unwrap();
+    assert_eq!(sent_body, serde_json::json!({"n": 3, "r": 2, "w": "all"}));
 }
 
 #[test]

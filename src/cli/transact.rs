@@ -30,8 +30,8 @@ pub struct TransactArgs {
     timeout_ms: Option<u64>,
 }
 
-pub async fn run(common: &GlobalArgs, args: TransactArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub async fn run(global_args: &GlobalArgs, args: TransactArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     let text = batch::read_request_file(&args.file)?;
     let texts: Vec<&str> =
         batch::parse_requests(&text)?.iter().map(|request| request.get()).collect();
@@ -40,11 +40,11 @@ pub async fn run(common: &GlobalArgs, args: TransactArgs) -> Result<(), CliError
     if let Some(timeout_ms) = args.timeout_ms {
         request = request.query("timeout_ms", &timeout_ms.to_string());
     }
-    let reply = common.client_with_timeout(args.timeout_ms)?.send(request).await?;
+    let reply = global_args.client_with_timeout(args.timeout_ms)?.send(request).await?;
     let is_rejected = reply.problem().code == "transaction_refused";
     if reply.status.is_success() || is_rejected {
-        let (responses, failed) = batch::decode_responses(&reply)?;
-        batch::print_responses(&output, &responses, failed)?;
+        let (responses, failed_count) = batch::decode_responses(&reply)?;
+        batch::print_responses(&output, &responses, failed_count)?;
     }
     expect_success(reply).map(|_| ())
 }

@@ -16,7 +16,8 @@ use super::{InvalidSetting, invalid_setting, units};
 /// Maximum number of entries in `origins` and in `hosts`. Every browser request is matched against
 /// them.
 const MAX_ALLOWLIST_ENTRIES: usize = 64;
-/// Minimum for `stale_after`. A shorter timeout could elapse between two gossip rounds.
+/// Minimum for `stale_after`, the time without peer contact after which a node rejects access keys.
+/// A shorter time could elapse between two gossip rounds.
 const MIN_STALE_AFTER: Duration = Duration::from_secs(10);
 
 /// The `[access]` section of the config.

@@ -11,7 +11,7 @@ use super::SettingSource;
 /// The text of a config file and the positions of its keys.
 pub struct KeyLocations<'t> {
     text: &'t str,
-    /// Each key's path, the byte range of the key, and the byte range of its value.
+    /// For each TOML key: its path, the byte range of its name, and the byte range of its value.
     keys: Vec<(Vec<String>, Range<usize>, Range<usize>)>,
 }
 

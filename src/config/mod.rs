@@ -46,8 +46,8 @@ pub const MAX_SEEDS: usize = 64;
 pub const MAX_PARTITIONS: u32 = 1 << 16;
 /// Maximum replication factor.
 pub const MAX_REPLICAS: u32 = 16;
-/// Minimum for `reap_after`, the grace period before tombstone GC. A shorter period would not
-/// outlast in-flight messages.
+/// Minimum for `reap_after`, the grace period before tombstone GC. With a shorter period, a delayed
+/// write could resurrect a deleted item.
 pub const MIN_REAP_AFTER: Duration = Duration::from_secs(10);
 /// Maximum node weight. Weights are stored in thousandths, and no real machine is 1,000 times as
 /// large as its peers.
@@ -68,14 +68,15 @@ pub struct Config {
     pub tls: TlsConfig,
     /// Table definitions to propose to the cluster, by table name.
     pub tables: BTreeMap<Arc<str>, TableDefinition>,
-    /// The keys that the file sets explicitly for each table. All other table settings are
-    /// defaults.
+    /// For each table, the names of the settings that the config file sets explicitly. All other
+    /// table settings are defaults.
     pub explicit_table_settings: BTreeMap<Arc<str>, BTreeSet<String>>,
     /// The path of the config file, or an empty string if there is none.
     pub file: String,
     /// Warnings about settings that are allowed but probably not intended.
     pub warnings: Vec<String>,
-    /// The source (file line or override) of each non-default setting, by key.
+    /// The source (config file line, or flag or environment variable) of each explicitly set value,
+    /// by config key.
     origins: BTreeMap<String, SettingSource>,
 }
 
@@ -87,7 +88,7 @@ pub struct NodeConfig {
     /// The address to listen on. With port 0, the OS chooses a port.
     pub listen: SocketAddr,
     /// The address that peers use to connect to this node, if configured; see
-    /// [`NodeConfig::advertised`].
+    /// [`NodeConfig::advertised_address`].
     pub advertise: Option<Address>,
     /// The data directory. It is created if it does not exist.
     pub data_dir: PathBuf,
@@ -114,16 +115,20 @@ pub struct NodeConfig {
 impl NodeConfig {
     /// Returns the address that peers connect to: `advertise` if set, otherwise the bound address,
     /// which includes a port chosen by the OS.
-    pub fn advertised(&self, bound: SocketAddr) -> Address {
+    pub fn advertised_address(&self, bound_address: SocketAddr) -> Address {
         match &self.advertise {
             Some(address) => address.clone(),
-            None => bound.to_string().into(),
+            None => bound_address.to_string().into(),
         }
     }
 
     /// Returns the configured seeds, or the node's own address if there are none.
-    pub fn seeds_or_self(&self, bound: SocketAddr) -> Vec<Address> {
-        if self.seeds.is_empty() { vec![self.advertised(bound)] } else { self.seeds.clone() }
+    pub fn seeds_or_self(&self, bound_address: SocketAddr) -> Vec<Address> {
+        if self.seeds.is_empty() {
+            vec![self.advertised_address(bound_address)]
+        } else {
+            self.seeds.clone()
+        }
     }
 }
 
@@ -271,7 +276,7 @@ impl Config {
         match path {
             None => Config::parse("", "", overrides),
             Some(path) => {
-                let text = read::text(path)
+                let text = read::read_config_text(path)
                     .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
                 Config::parse(&text, &path.display().to_string(), overrides)
             }
@@ -280,14 +285,18 @@ impl Config {
 
     /// Parses and validates config text. `file` is the file name to use in error messages.
     pub fn parse(text: &str, file: &str, overrides: NodeSettings) -> Result<Config, ConfigError> {
-        let parsed: RawConfig = toml::from_str(text).map_err(|error| {
-            let lines = KeyLocations::parse(text);
-            let line = error.span().map(|span| lines.line(span.start));
-            // A document with a duplicate key does not parse, so keys cannot be looked up. The
-            // error's span is the key itself.
+        let raw_config: RawConfig = toml::from_str(text).map_err(|error| {
+            let key_locations = KeyLocations::parse(text);
+            let line = error.span().map(|span| key_locations.line(span.start));
+            // Take a duplicate config key's name from the error's span: such a document does not
+            // parse, so the name cannot be looked up.
             let is_duplicate_key = error.message() == "duplicate key";
             let key = error.span().and_then(|span| {
-                if is_duplicate_key { text.get(span).map(one_line) } else { lines.key_at(span) }
+                if is_duplicate_key {
+                    text.get(span).map(one_line)
+                } else {
+                    key_locations.key_at(span)
+                }
             });
             ConfigError::Invalid {
                 location: location_prefix(file, line),
@@ -297,14 +306,14 @@ impl Config {
         })?;
         let given_overrides = overrides.clone();
         let config =
-            validate_config(parsed, overrides).map_err(|InvalidSetting { key, reason }| {
-                let overridden = match key.as_slice() {
+            validate_config(raw_config, overrides).map_err(|InvalidSetting { key, reason }| {
+                let overridden_key = match key.as_slice() {
                     [section, key, ..] if section == "node" && given_overrides.is_set(key) => {
                         Some(key.clone())
                     }
                     _ => None,
                 };
-                let location = match overridden {
+                let location = match overridden_key {
                     Some(key) => {
                         format!("--{} or KINFOLD_{}: ", key.replace('_', "-"), key.to_uppercase())
                     }
@@ -315,7 +324,7 @@ impl Config {
                 ConfigError::Invalid { location, key: key.join("."), reason }
             })?;
         let document: toml::Table = toml::from_str(text).unwrap_or_default();
-        let mut warnings = units::warnings(&document);
+        let mut warnings = units::month_unit_warnings(&document);
         if config.node.data_dir.starts_with("~") {
             let warning = "data_dir begins with ~, which only a shell expands; use the full path";
             warnings.push(warning.to_owned());
@@ -406,8 +415,8 @@ fn check_reachable(address: &str) -> Result<Address, String> {
     let format_error = || format!("{address:?} is not host:port, like \"10.0.0.7:8101\"");
     let (host, port) = address.rsplit_once(':').ok_or_else(format_error)?;
     let port: u16 = port.parse().map_err(|_| format_error())?;
-    let bracketed = host.starts_with('[') && host.ends_with(']');
-    let host_is_valid = if bracketed {
+    let is_bracketed = host.starts_with('[') && host.ends_with(']');
+    let host_is_valid = if is_bracketed {
         address.parse::<SocketAddr>().is_ok()
     } else {
         !host.is_empty()
@@ -488,7 +497,8 @@ fn check_node(settings: NodeSettings) -> Result<NodeConfig, InvalidSetting> {
 
     let seeds = check_seeds(&settings.seeds.unwrap_or_default())?;
     let weight = settings.weight.unwrap_or(1.0);
-    // Weights are transmitted in thousandths, so a smaller weight would round to zero.
+    // Reject weights outside the range. Weights are transmitted in thousandths, so a weight below
+    // 0.001 could round to zero.
     if !(0.001..=MAX_WEIGHT).contains(&weight) {
         return Err(invalid_setting(
             &["node", "weight"],

@@ -6,17 +6,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// Reads a text file in UTF-8 or UTF-16, handling byte order marks.
-pub fn text(path: &Path) -> io::Result<String> {
+pub fn read_config_text(path: &Path) -> io::Result<String> {
     let bytes = std::fs::read(path)?;
     let text = kinfold_base::text::as_utf8(&bytes).map_err(io::Error::other)?;
     String::from_utf8(text.into_owned()).map_err(|error| {
-        let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
+        let valid_prefix = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = 1 + valid_prefix.iter().filter(|byte| **byte == b'\n').count();
         io::Error::other(format!("line {line} is not UTF-8; save the file as UTF-8"))
     })
 }
 
-/// Returns the keys that the config file sets explicitly for each table.
+/// Returns, for each table, the names of the settings that the config file sets explicitly.
 pub fn explicit_table_settings(document: &toml::Table) -> BTreeMap<Arc<str>, BTreeSet<String>> {
     let tables = document.get("tables").and_then(toml::Value::as_table);
     let tables = tables.into_iter().flatten();

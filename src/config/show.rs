@@ -33,13 +33,16 @@ pub struct Setting {
     pub origin: SettingSource,
 }
 
-/// Returns the source of each key that is set in `text` or in `overrides`.
+/// Returns the source of each config key that is set in the file contents `text` or in `overrides`.
 pub(super) fn origins(text: &str, overrides: &NodeSettings) -> BTreeMap<String, SettingSource> {
     let lines = KeyLocations::parse(text);
     let mut origins: BTreeMap<String, SettingSource> = lines.keys().collect();
-    if let Value::Object(overridden) = as_json(overrides) {
-        let overridden = overridden.into_iter().filter(|(_, value)| !value.is_null());
-        origins.extend(overridden.map(|(key, _)| (format!("node.{key}"), SettingSource::Override)));
+    if let Value::Object(overridden_settings) = as_json(overrides) {
+        let overridden_settings =
+            overridden_settings.into_iter().filter(|(_, value)| !value.is_null());
+        origins.extend(
+            overridden_settings.map(|(key, _)| (format!("node.{key}"), SettingSource::Override)),
+        );
     }
     origins
 }
@@ -88,8 +91,10 @@ impl Config {
         }
         for (name, definition) in &self.tables {
             let mut values = definition.to_json();
-            let explicit = self.explicit_table_settings.get(name);
-            values.retain(|key, _| explicit.is_some_and(|explicit| explicit.contains(key)));
+            let explicit_keys = self.explicit_table_settings.get(name);
+            values.retain(|key, _| {
+                explicit_keys.is_some_and(|explicit_keys| explicit_keys.contains(key))
+            });
             add(&format!("tables.{name}"), values);
         }
         settings
@@ -100,27 +105,27 @@ impl Config {
         self.origins.contains_key(key)
     }
 
-    /// Copies the reloadable settings from `newer`. Returns the other changed keys, which only take
-    /// effect after a restart.
-    pub fn apply_reload(&mut self, newer: Config) -> Vec<String> {
-        let settings = newer.settings().into_iter();
-        let mut pending: BTreeMap<String, Value> =
+    /// Copies the reloadable settings from `reloaded_config`. Returns the other changed config
+    /// keys, which only take effect after a restart.
+    pub fn apply_reload(&mut self, reloaded_config: Config) -> Vec<String> {
+        let settings = reloaded_config.settings().into_iter();
+        let mut unapplied_settings: BTreeMap<String, Value> =
             settings.map(|setting| (setting.key, setting.value)).collect();
-        self.node.log = newer.node.log;
-        self.cluster.exchange_interval = newer.cluster.exchange_interval;
-        self.cluster.reap_after = newer.cluster.reap_after;
-        self.cluster.background_percent = newer.cluster.background_percent;
-        self.serving.stop_delay = newer.serving.stop_delay;
-        self.tables = newer.tables;
-        self.explicit_table_settings = newer.explicit_table_settings;
-        self.warnings = newer.warnings;
-        self.origins = newer.origins;
+        self.node.log = reloaded_config.node.log;
+        self.cluster.exchange_interval = reloaded_config.cluster.exchange_interval;
+        self.cluster.reap_after = reloaded_config.cluster.reap_after;
+        self.cluster.background_percent = reloaded_config.cluster.background_percent;
+        self.serving.stop_delay = reloaded_config.serving.stop_delay;
+        self.tables = reloaded_config.tables;
+        self.explicit_table_settings = reloaded_config.explicit_table_settings;
+        self.warnings = reloaded_config.warnings;
+        self.origins = reloaded_config.origins;
         for setting in self.settings() {
-            if pending.get(&setting.key) == Some(&setting.value) {
-                pending.remove(&setting.key);
+            if unapplied_settings.get(&setting.key) == Some(&setting.value) {
+                unapplied_settings.remove(&setting.key);
             }
         }
-        pending.into_keys().collect()
+        unapplied_settings.into_keys().collect()
     }
 }
 
@@ -155,9 +160,9 @@ mod tests {
     #[test]
     fn reload_applies_only_reloadable_settings() {
         let mut config = parse("[node]\nname = 'a'\n");
-        let newer = "[node]\nname = 'b'\nlog = 'debug'\n[serving]\nstop_delay = '5s'\nthreads = 3\n\
+        let reloaded_config = "[node]\nname = 'b'\nlog = 'debug'\n[serving]\nstop_delay = '5s'\nthreads = 3\n\
                      [tables.t]\nn = 1\n";
-        let needs_restart = config.apply_reload(parse(newer));
+        let needs_restart = config.apply_reload(parse(reloaded_config));
         assert_eq!(needs_restart, ["node.data_dir", "node.name", "serving.threads"]);
         assert_eq!(&*config.node.name, "a");
         assert_eq!(config.serving.stop_delay.as_secs(), 5);

@@ -84,7 +84,7 @@ fn everything_but_the_name_has_a_default() {
     assert_eq!(config.sandbox, SandboxConfig::default());
     assert_eq!(config.tables["t"], TableDefinition::default());
     let bound = "127.0.0.1:4242".parse().unwrap();
-    assert_eq!(&*config.node.advertised(bound), "127.0.0.1:4242");
+    assert_eq!(&*config.node.advertised_address(bound), "127.0.0.1:4242");
     assert_eq!(config.node.seeds_or_self(bound).len(), 1);
 
     let message = parse_error("[node]\nlisten = '127.0.0.1:1'");

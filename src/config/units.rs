@@ -58,7 +58,7 @@ const SECTIONS_WITH_DURATIONS: [&str; 4] = ["access", "cluster", "sandbox", "ser
 
 /// Returns a warning for each duration with the unit `M`, which means months but is usually
 /// intended as minutes.
-pub fn warnings(document: &toml::Table) -> Vec<String> {
+pub fn month_unit_warnings(document: &toml::Table) -> Vec<String> {
     let mut warnings = Vec::new();
     for section in SECTIONS_WITH_DURATIONS {
         let keys = document.get(section).and_then(toml::Value::as_table);

@@ -42,8 +42,9 @@ pub const DIR_LOCATION_RECORD: &str = "place";
 /// Store metadata key for the format version of the release that created the data directory.
 /// Release 0.1 did not write it.
 pub const INITIAL_FORMAT_RECORD: &str = "born";
-/// Store metadata key for whether the node abandons its single-node cluster to join the cluster of
-/// its seeds. The seed list at bootstrap determines the value. Releases up to 0.2 did not write it.
+/// Store metadata key of the flag that says whether this node abandons its single-node cluster to
+/// join its seed nodes' cluster. The flag is set at bootstrap from the seed list, and is absent in
+/// releases up to 0.2.
 pub const JOINS_SEED_CLUSTER_RECORD: &str = "yields";
 const JOINS_SEED_CLUSTER_YES: &str = "yes";
 /// Store metadata key for the cluster that `--as-new-cluster` forked from a copied data directory.
@@ -57,7 +58,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A changed decision must be noticed within seconds, but each check opens a connection.
 const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of periodic checks that skip a peer running release 0.1 after it was queried.
+/// Number of periodic admission checks to wait before querying a peer on release 0.1 again.
 const LEGACY_PEER_SKIP_ROUNDS: u32 = 60;
 
 /// A cluster that was created from a copied data directory with `--as-new-cluster`.
@@ -86,12 +87,13 @@ pub struct StartupState {
     /// Whether the node stays in its own cluster instead of joining the cluster of its seeds; see
     /// [`AdmissionCheck::is_standalone`].
     pub keeps_own_cluster: bool,
-    /// The membership state and lease that the data directory held during the admission check.
-    pub local_history: Option<StoredIdentity>,
+    /// The membership state and heartbeat lease that were read from the data directory for the
+    /// admission check.
+    pub stored_identity: Option<StoredIdentity>,
     pub original_location: String,
-    /// Controls the peer connections accepted during admission. They wait until this channel
-    /// provides a transport or closes them.
-    pub peers: watch::Sender<PeerConnectionPolicy>,
+    /// Controls the peer connections accepted during the admission check. Each connection waits
+    /// until this channel provides a transport or tells it to close.
+    pub peer_connection_policy: watch::Sender<PeerConnectionPolicy>,
     /// Whether kinfold 0.1 created the data directory.
     pub created_by_v0_1: bool,
 }
@@ -121,14 +123,15 @@ pub struct AdmissionController {
     peer_identity: http::TransportIdentity,
     clock: Arc<dyn Clock>,
     incarnation: ProcessInstance,
-    /// The decision of a periodic check, to be applied once the running node has stopped.
+    /// The decision of a periodic admission check, to be applied once the running node has stopped.
     pending_decision: Option<AdmissionDecision>,
-    /// Whether to keep the strict tables of a stale data directory, because it holds their only
-    /// replica or a full disk explains the staleness.
+    /// Whether to keep the strict (Raft) tables of a stale data directory. True if the directory
+    /// holds their only replica, or if a full disk explains the staleness.
     keeps_strict_data: bool,
 }
 
-/// Returns `path#inode` for a directory. A copy differs in at least one of the two.
+/// Returns `path#inode` for a directory, to detect copies: a copied directory has a different path
+/// or inode.
 fn dir_location(dir: &Path) -> String {
     let path = dir.canonicalize().or_else(|_| std::path::absolute(dir));
     let path = path.unwrap_or_else(|_| dir.to_owned());
@@ -157,12 +160,13 @@ fn read_data_dir(dir: &Path) -> anyhow::Result<DataDirState> {
 }
 
 impl DataDirState {
-    /// Turns a copied data directory into a new cluster. Returns false if it was already forked
-    /// under `name`.
+    /// Turns a copied data directory into a new cluster. Returns false if the directory was already
+    /// forked under `name`.
     fn fork_cluster(&mut self, name: &str) -> anyhow::Result<bool> {
         let cluster = self.membership.as_ref().and_then(|membership| membership.cluster);
-        let is_done = |fork: &ForkedCluster| fork.name == name && Some(fork.cluster) == cluster;
-        if self.fork.as_ref().is_some_and(is_done) {
+        let is_same_fork =
+            |fork: &ForkedCluster| fork.name == name && Some(fork.cluster) == cluster;
+        if self.fork.as_ref().is_some_and(is_same_fork) {
             return Ok(false);
         }
         let forked =
@@ -182,10 +186,10 @@ impl DataDirState {
     /// strict tables. Also true if nothing was recorded, because merging clusters cannot be undone.
     fn keeps_own_cluster(&self) -> bool {
         let membership = self.membership.as_ref();
-        let had_others = membership.is_some_and(|membership| membership.members.len() > 1);
+        let had_other_members = membership.is_some_and(|membership| membership.members.len() > 1);
         let has_strict =
             membership.is_some_and(|membership| membership.catalog.has_strict_tables());
-        had_others || has_strict || self.joins_seed_cluster != Some(true)
+        had_other_members || has_strict || self.joins_seed_cluster != Some(true)
     }
 
     /// Returns whether the cluster's replication factor is 1.
@@ -201,14 +205,14 @@ impl DataDirState {
 }
 
 impl AdmissionController {
-    /// Creates the admission check for a node that listens on `bound`.
+    /// Creates the admission controller for a node that listens on `listen_address`.
     pub fn new(
         config: &Config,
         secrets: Arc<NodeSecrets>,
-        bound: SocketAddr,
+        listen_address: SocketAddr,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let address = config.node.advertised(bound);
+        let address = config.node.advertised_address(listen_address);
         let identity = NodeIdentity {
             name: config.node.name.clone(),
             node: NodeId::from_name(&config.node.name),
@@ -216,7 +220,7 @@ impl AdmissionController {
             weight_milli: (config.node.weight * 1000.0).round() as u32,
             zone: config.node.zone.clone(),
             wire_version: format::NEWEST,
-            seeds: config.node.seeds_or_self(bound),
+            seeds: config.node.seeds_or_self(listen_address),
             partitions: config.cluster.partitions,
             replicas: config.cluster.replicas,
         };
@@ -253,7 +257,7 @@ impl AdmissionController {
     }
 
     /// Returns the status that this node reports to the admission checks of its peers.
-    pub fn presence(&self, startup_state: &StartupState) -> AdmissionStatus {
+    pub fn admission_status(&self, startup_state: &StartupState) -> AdmissionStatus {
         AdmissionStatus {
             incarnation: self.incarnation,
             expected_cluster: None,
@@ -261,16 +265,16 @@ impl AdmissionController {
         }
     }
 
-    fn applicant<'a>(
+    fn admission_check<'a>(
         &'a self,
-        local_history: Option<&'a StoredIdentity>,
+        stored_identity: Option<&'a StoredIdentity>,
         (is_forked, keeps_own_cluster): (bool, bool),
         is_serving: bool,
     ) -> AdmissionCheck<'a> {
         AdmissionCheck {
             identity: &self.identity,
             process: self.incarnation,
-            stored: local_history,
+            stored_identity,
             is_forked,
             is_standalone: keeps_own_cluster,
             tombstone_grace_us: self.config.cluster.reap_after.as_micros() as u64,
@@ -289,25 +293,27 @@ impl AdmissionController {
             .is_some_and(|original_location| *original_location != dir_state.current_location);
         self.incarnation.moved = moved;
         self.keeps_strict_data |= dir_state.disk_was_full || dir_state.has_single_replica();
-        let mut is_new = false;
+        let mut is_newly_forked = false;
         if let Some(name) = self.config.node.as_new_cluster.clone() {
-            is_new = dir_state.fork_cluster(&name)?;
+            is_newly_forked = dir_state.fork_cluster(&name)?;
         }
-        let local_history = dir_state
+        let stored_identity = dir_state
             .membership
             .as_ref()
             .map(|membership| StoredIdentity::from_record(membership, dir_state.lease));
         let removed_membership = dir_state.membership.clone().filter(|membership| {
             let is_removed =
-                |local_history: &StoredIdentity| local_history.status == MemberStatus::Removed;
-            membership.node == self.identity.node && local_history.as_ref().is_some_and(is_removed)
+                |stored_identity: &StoredIdentity| stored_identity.status == MemberStatus::Removed;
+            membership.node == self.identity.node
+                && stored_identity.as_ref().is_some_and(is_removed)
         });
         let was_removed = removed_membership.is_some();
         let expected_cluster =
-            local_history.as_ref().and_then(|local_history| local_history.cluster);
+            stored_identity.as_ref().and_then(|stored_identity| stored_identity.cluster);
         let placeholder =
             self.start_placeholder(&dir_state, expected_cluster, removed_membership, listener)?;
-        // A node that has left or was removed already reports that as its status.
+        // Report admission rejections only for current members: a node that left or was removed
+        // already reports its removal.
         let report = |fault: MembershipFault| {
             if !was_removed {
                 placeholder.report_rejection(fault);
@@ -315,36 +321,37 @@ impl AdmissionController {
         };
         let standalone_flags = (dir_state.is_forked(), dir_state.keeps_own_cluster());
         let (decision, responses) =
-            self.wait_until_admitted(local_history.as_ref(), standalone_flags, report).await;
+            self.wait_until_admitted(stored_identity.as_ref(), standalone_flags, report).await;
         let is_forked = dir_state.is_forked();
-        let peers = placeholder.close().await?;
-        let applicant = self.applicant(None, (false, false), false);
-        let aliases: Vec<Address> = applicant.aliases(&responses).cloned().collect();
+        let peer_connection_policy = placeholder.close().await?;
+        let admission_check = self.admission_check(None, (false, false), false);
+        let aliases: Vec<Address> = admission_check.aliases(&responses).cloned().collect();
         let seeds = self.resolve_seed_aliases(&aliases);
-        let has_cluster =
-            local_history.as_ref().is_some_and(|local_history| local_history.cluster.is_some());
+        let has_cluster = stored_identity
+            .as_ref()
+            .is_some_and(|stored_identity| stored_identity.cluster.is_some());
         let has_seeds = seeds.iter().any(|seed| *seed != self.identity.address);
         let mut startup_state = StartupState {
             keeps_own_cluster: if has_cluster { dir_state.keeps_own_cluster() } else { !has_seeds },
-            membership: dir_state.membership.take().filter(|_| is_new),
+            membership: dir_state.membership.take().filter(|_| is_newly_forked),
             seeds,
             is_stale: decision == AdmissionDecision::Start { is_stale: true },
             fork: dir_state.fork.take().filter(|_| is_forked),
-            local_history,
+            stored_identity,
             original_location: dir_state
                 .original_location
                 .take()
                 .unwrap_or(dir_state.current_location),
-            peers,
+            peer_connection_policy,
             created_by_v0_1: dir_state.created_by_v0_1,
         };
         self.apply_decision(decision, &mut startup_state).await?;
-        if let Some(local_history) =
-            startup_state.local_history.as_mut().filter(|_| startup_state.is_stale)
+        if let Some(stored_identity) =
+            startup_state.stored_identity.as_mut().filter(|_| startup_state.is_stale)
         {
-            // The stale lease has been handled. Clear it so that later checks do not report it
-            // again.
-            local_history.lease = None;
+            // Clear the outdated heartbeat lease, so that later admission checks do not report the
+            // data directory as stale again.
+            stored_identity.lease = None;
         }
         Ok(startup_state)
     }
@@ -356,7 +363,7 @@ impl AdmissionController {
         removed_membership: Option<MembershipRecord>,
         listener: &Listener,
     ) -> anyhow::Result<PlaceholderNode> {
-        let presence = AdmissionStatus {
+        let admission_status = AdmissionStatus {
             incarnation: self.incarnation,
             expected_cluster,
             keeps_own_cluster: dir_state.is_forked() || dir_state.keeps_own_cluster(),
@@ -364,7 +371,7 @@ impl AdmissionController {
         PlaceholderNode::open(
             &self.identity,
             removed_membership,
-            presence,
+            admission_status,
             listener,
             self.clock.clone(),
             &self.secrets,
@@ -376,7 +383,7 @@ impl AdmissionController {
     /// and reports each new rejection reason.
     async fn wait_until_admitted(
         &mut self,
-        local_history: Option<&StoredIdentity>,
+        stored_identity: Option<&StoredIdentity>,
         standalone_flags: (bool, bool),
         report: impl Fn(MembershipFault),
     ) -> (AdmissionDecision, QueryOutcomes) {
@@ -384,14 +391,14 @@ impl AdmissionController {
         let mut last_reported = None;
         loop {
             let pending_decision = self.pending_decision.take();
-            let applicant = self.applicant(local_history, standalone_flags, false);
+            let admission_check = self.admission_check(stored_identity, standalone_flags, false);
             let decision = match pending_decision {
                 Some(decision) => decision,
                 None => {
                     query_peers(
                         &self.peer_identity,
-                        &applicant,
-                        applicant.initial_addresses(),
+                        &admission_check,
+                        admission_check.initial_addresses(),
                         &mut responses,
                     )
                     .await
@@ -467,15 +474,17 @@ impl AdmissionController {
             AdmissionDecision::Join { address, peer_cluster: theirs } => {
                 // The node joins the cluster of its seeds as a new member.
                 startup_state.keeps_own_cluster = false;
-                let ours = startup_state
-                    .local_history
+                let own_cluster_id = startup_state
+                    .stored_identity
                     .take()
-                    .and_then(|local_history| local_history.cluster);
-                let ours = ours.map_or_else(String::new, |ours| ours.to_string());
-                let quarantine_dir =
-                    self.quarantine_data(&format!("{ABANDONED_CLUSTER_DIR_PREFIX}{ours}")).await?;
+                    .and_then(|stored_identity| stored_identity.cluster);
+                let own_cluster_id = own_cluster_id
+                    .map_or_else(String::new, |own_cluster_id| own_cluster_id.to_string());
+                let quarantine_dir = self
+                    .quarantine_data(&format!("{ABANDONED_CLUSTER_DIR_PREFIX}{own_cluster_id}"))
+                    .await?;
                 tracing::warn!(
-                    %node, %address, %theirs, %ours,
+                    %node, %address, %theirs, ours = %own_cluster_id,
                     aside = %quarantine_dir.display(),
                     "this node formed a single-node cluster, but its seed belongs to another cluster; joining that cluster and importing the local items"
                 );
@@ -490,8 +499,9 @@ impl AdmissionController {
         Ok(tokio::task::spawn_blocking(move || sqlite::archive_store(&dir, &name)).await??)
     }
 
-    /// Moves the strict-table data away, so that the node rejoins its Raft groups as a new member.
-    /// With stale data it would vote as if it had never seen writes that it has acknowledged.
+    /// Moves the strict-table data into a subdirectory, so that the node rejoins its Raft groups as
+    /// a new member. With stale data, the node would vote as if it had never seen writes that it
+    /// acknowledged.
     async fn quarantine_strict_data(&self) -> anyhow::Result<()> {
         let dir = self.config.node.data_dir.clone();
         let name = format!("outdated-strict-{:016x}", self.incarnation.id);
@@ -511,7 +521,8 @@ impl AdmissionController {
     pub async fn monitor(&mut self, node: &Node, startup_state: &StartupState) {
         let mut rng = SeededRng::from_system();
         let interval = self.config.cluster.gossip_interval.min(MAX_RECHECK_INTERVAL);
-        // Release 0.1 logs each query as a new peer connection, so such peers are queried rarely.
+        // Track peers on release 0.1 in order to query them rarely: that release logs each query as
+        // a new peer connection.
         let mut skipped_peers: BTreeMap<Address, u32> = BTreeMap::new();
         loop {
             tokio::time::sleep(interval).await;
@@ -520,42 +531,48 @@ impl AdmissionController {
                 self.pending_decision = Some(AdmissionDecision::Start { is_stale: true });
                 return;
             }
-            let local_history = node.identity_record(startup_state.local_history.as_ref());
+            let stored_identity = node.identity_record(startup_state.stored_identity.as_ref());
             let identity = self.identity(&startup_state.seeds);
             let keeps_own_cluster = startup_state.keeps_own_cluster || node.has_strict_groups();
-            let applicant = AdmissionCheck {
+            let admission_check = AdmissionCheck {
                 identity: &identity,
-                ..self.applicant(
-                    Some(&local_history),
+                ..self.admission_check(
+                    Some(&stored_identity),
                     (startup_state.fork.is_some(), keeps_own_cluster),
                     true,
                 )
             };
             skipped_peers.values_mut().for_each(|rounds| *rounds -= 1);
             skipped_peers.retain(|_, rounds| *rounds > 0);
-            let mut addresses = applicant.initial_addresses();
+            let mut addresses = admission_check.initial_addresses();
             addresses.retain(|address| !skipped_peers.contains_key(address));
-            if local_history.cluster.is_some() && !local_history.peer_addresses.is_empty() {
+            if stored_identity.cluster.is_some() && !stored_identity.peer_addresses.is_empty() {
                 // Query one random peer per round, which covers all peers over time.
-                let chosen = rng.next_u64() as usize % addresses.len().max(1);
-                addresses = addresses.into_iter().skip(chosen).take(1).collect();
+                let peer_index = rng.next_u64() as usize % addresses.len().max(1);
+                addresses = addresses.into_iter().skip(peer_index).take(1).collect();
             }
             let mut responses = QueryOutcomes::new();
             let mut decision =
-                query_peers(&self.peer_identity, &applicant, addresses, &mut responses).await;
+                query_peers(&self.peer_identity, &admission_check, addresses, &mut responses).await;
             if decision != (AdmissionDecision::Start { is_stale: false }) {
                 // A single peer may be wrong, so query all the others before stopping this node.
-                let mut rest = applicant.initial_addresses();
-                rest.retain(|address| !responses.contains_key(address));
-                decision = query_peers(&self.peer_identity, &applicant, rest, &mut responses).await;
+                let mut remaining_addresses = admission_check.initial_addresses();
+                remaining_addresses.retain(|address| !responses.contains_key(address));
+                decision = query_peers(
+                    &self.peer_identity,
+                    &admission_check,
+                    remaining_addresses,
+                    &mut responses,
+                )
+                .await;
             }
             let runs_v0_1 = |reply: &QueryOutcome| matches!(reply, QueryOutcome::Report(report) if report.life.is_none());
             let legacy_peers = responses.iter().filter(|(_, reply)| runs_v0_1(reply));
             skipped_peers.extend(
                 legacy_peers.map(|(address, _)| (address.clone(), LEGACY_PEER_SKIP_ROUNDS)),
             );
-            let seed_is_self = applicant.aliases(&responses).next().is_some();
-            if local_history.cluster.is_none() && seed_is_self {
+            let seed_is_self = admission_check.aliases(&responses).next().is_some();
+            if stored_identity.cluster.is_none() && seed_is_self {
                 tracing::info!("a seed address resolves to this node");
                 return;
             }
@@ -571,7 +588,7 @@ impl AdmissionController {
 /// and the number of queried peers is bounded.
 async fn query_peers(
     peer_identity: &http::TransportIdentity,
-    applicant: &AdmissionCheck<'_>,
+    admission_check: &AdmissionCheck<'_>,
     mut addresses: Vec<Address>,
     responses: &mut QueryOutcomes,
 ) -> AdmissionDecision {
@@ -583,10 +600,10 @@ async fn query_peers(
                 (address.clone(), peer_report::request_peer_report(&peer_identity, &address).await)
             });
         }
-        let received: BTreeMap<_, _> = queries.join_all().await.into_iter().collect();
-        responses.extend(received);
-        match applicant.evaluate(responses) {
-            AdmissionDecision::QueryMore(more) => addresses = more,
+        let new_responses: BTreeMap<_, _> = queries.join_all().await.into_iter().collect();
+        responses.extend(new_responses);
+        match admission_check.evaluate(responses) {
+            AdmissionDecision::QueryMore(next_addresses) => addresses = next_addresses,
             decision => return decision,
         }
     }

@@ -48,7 +48,7 @@ pub const MAX_CONNECTIONS: usize = 16_384;
 /// Maximum number of connections over the limit that are accepted only to send 503. Each closes
 /// after one request or after [`OVERFLOW_REQUEST_TIMEOUT`].
 const MAX_OVERFLOW_CONNECTIONS: usize = 256;
-/// Time that a connection over the limit gets to send its request.
+/// Time that a connection accepted beyond the connection limit gets to send its request.
 const OVERFLOW_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed for detecting TLS and completing the handshake. Equal to the default timeout for
 /// reading request headers.
@@ -70,10 +70,10 @@ pub const SHUTDOWN_LINGER: Duration = Duration::from_millis(250);
 /// The name of the threads that serve clients and peers.
 const THREAD_NAME: &str = "serving";
 
-/// The Tokio runtime that serves clients and peers. Dropping it shuts it down in the background,
-/// because it may be dropped where blocking is not allowed.
+/// The Tokio runtime that serves clients and peers. On drop, the runtime shuts down in the
+/// background, because the dropping thread may not be allowed to block.
 ///
-/// The runtime uses few threads: a request consists of about a dozen small steps, and moving a step
+/// The runtime uses few threads: a request consists of about a dozen small tasks, and moving a task
 /// to another thread costs more than running it.
 pub struct ServerRuntime {
     handle: Handle,
@@ -89,8 +89,8 @@ enum RuntimeFlavor {
 }
 
 impl ServerRuntime {
-    /// Starts the runtime. The store and module threads that it spawns inherit its scheduling
-    /// policy.
+    /// Starts the Tokio runtime. Storage and WASM worker threads spawned from the runtime inherit
+    /// its OS scheduling policy.
     pub fn new(config: &ServingConfig) -> io::Result<Self> {
         let scheduling = config.scheduling;
         if config.thread_count() > 1 {
@@ -137,10 +137,10 @@ impl Drop for ServerRuntime {
 
 /// Returns the number of connections to allow, given the process's open file limit.
 fn connection_limit(max_files: usize) -> usize {
-    let for_clients =
+    let client_descriptors =
         max_files.saturating_sub(RESERVED_FILE_DESCRIPTORS + MAX_OVERFLOW_CONNECTIONS);
     // Allow some connections even if the file limit is lower than the reserved descriptors.
-    for_clients.max(max_files / 4 + 1).min(MAX_CONNECTIONS)
+    client_descriptors.max(max_files / 4 + 1).min(MAX_CONNECTIONS)
 }
 
 /// Accepts connections and serves them on the current runtime until `shutdown` completes.
@@ -148,15 +148,16 @@ pub async fn serve(
     acceptor: Acceptor,
     api: Arc<Api>,
     secrets: Arc<NodeSecrets>,
-    stopped: watch::Receiver<bool>,
+    shutdown_rx: watch::Receiver<bool>,
     shutdown: impl Future<Output = ()>,
 ) {
     // If the file limit is unknown, rely on the accept backoff when descriptors run out.
-    let count = max_open_files().map_or(MAX_CONNECTIONS, |files| connection_limit(files as usize));
-    if count < MAX_CONNECTIONS {
-        tracing::info!(connections = count, "the limit on open files bounds connections");
+    let max_connections =
+        max_open_files().map_or(MAX_CONNECTIONS, |files| connection_limit(files as usize));
+    if max_connections < MAX_CONNECTIONS {
+        tracing::info!(connections = max_connections, "the limit on open files bounds connections");
     }
-    let permits = Arc::new(Semaphore::new(count));
+    let permits = Arc::new(Semaphore::new(max_connections));
     let overflow_permits = Arc::new(Semaphore::new(MAX_OVERFLOW_CONNECTIONS));
     let pause_detector = Arc::new(PauseDetector::new());
     let mut detector_task = pin!(pause_detector.run());
@@ -176,9 +177,9 @@ pub async fn serve(
             }
         };
         if let Ok(permit) = permits.clone().try_acquire_owned() {
-            let (api, secrets, stopped) = (api.clone(), secrets.clone(), stopped.clone());
+            let (api, secrets, shutdown_rx) = (api.clone(), secrets.clone(), shutdown_rx.clone());
             let pause_detector = pause_detector.clone();
-            let connected = api.metrics().track_connection();
+            let connection_gauge_guard = api.metrics().track_connection();
             tokio::spawn(async move {
                 if let Some(stream) = negotiate_tls(stream, &secrets).await {
                     let binding = stream.channel_binding();
@@ -187,11 +188,11 @@ pub async fn serve(
                         Some(remote_addr),
                         (binding, pause_detector),
                         api,
-                        stopped,
+                        shutdown_rx,
                     )
                     .await;
                 }
-                drop((permit, connected));
+                drop((permit, connection_gauge_guard));
             });
         } else if let Ok(permit) = overflow_permits.clone().try_acquire_owned() {
             let (api, secrets) = (api.clone(), secrets.clone());
@@ -234,29 +235,29 @@ async fn negotiate_tls(incoming: IncomingConnection, secrets: &NodeSecrets) -> O
 }
 
 /// Waits until the server begins to shut down.
-async fn wait_for_shutdown(stopped: &mut watch::Receiver<bool>) {
+async fn wait_for_shutdown(shutdown_rx: &mut watch::Receiver<bool>) {
     // A dropped sender also counts as shutdown.
-    let _result = stopped.wait_for(|stop| *stop).await.map(drop);
+    let _result = shutdown_rx.wait_for(|stop| *stop).await.map(drop);
 }
 
 /// State shared by all requests on one connection.
 struct ConnectionContext<A> {
     api: A,
-    stopping: watch::Receiver<bool>,
+    shutdown_flag: watch::Receiver<bool>,
     state: Arc<ConnectionState>,
 }
 
-/// Runs `work` and returns its result, or `None` if shutdown begins first. Neither receiver may
-/// have seen the shutdown signal yet.
+/// Runs `work` and returns its result, or `None` if shutdown begins first. `shutdown_flag` and
+/// `shutdown_rx` watch the same channel, and must not have seen the shutdown signal yet.
 ///
-/// The waker is registered with the channel only once. Later polls just compare the channel's
-/// version, which is cheaper than `select!`.
+/// The waker is registered with the channel only once. Later polls just call `has_changed`, which
+/// is cheaper than `select!`.
 async fn run_until_shutdown<T>(
     mut work: Pin<&mut impl Future<Output = T>>,
-    stopping: &watch::Receiver<bool>,
-    stopped: &mut watch::Receiver<bool>,
+    shutdown_flag: &watch::Receiver<bool>,
+    shutdown_rx: &mut watch::Receiver<bool>,
 ) -> Option<T> {
-    let mut shutdown = pin!(wait_for_shutdown(stopped));
+    let mut shutdown = pin!(wait_for_shutdown(shutdown_rx));
     let mut registered_waker: Option<Waker> = None;
     poll_fn(|context| {
         if let Poll::Ready(result) = work.as_mut().poll(context) {
@@ -265,8 +266,9 @@ async fn run_until_shutdown<T>(
         let waker = context.waker();
         let is_registered =
             registered_waker.as_ref().is_some_and(|registered| registered.will_wake(waker));
-        // Poll the receiver only if the waker or the value changed, or the sender was dropped.
-        if is_registered && matches!(stopping.has_changed(), Ok(false)) {
+        // Skip polling the shutdown receiver unless the waker changed, the shutdown flag changed,
+        // or the sender was dropped.
+        if is_registered && matches!(shutdown_flag.has_changed(), Ok(false)) {
             return Poll::Pending;
         }
         registered_waker = Some(waker.clone());
@@ -277,26 +279,27 @@ async fn run_until_shutdown<T>(
     .await
 }
 
-/// Serves HTTP on one connection until the client disconnects or `stopped` becomes true. `binding`
-/// is the TLS channel binding, if any.
+/// Serves HTTP on one connection until the client disconnects or `shutdown_rx` becomes true.
+/// `binding` is the TLS channel binding, if any.
 pub async fn serve_connection<S>(
     stream: S,
     remote_addr: Option<SocketAddr>,
     (binding, pause_detector): (Option<ChannelBinding>, Arc<PauseDetector>),
     api: Arc<Api>,
-    mut stopped: watch::Receiver<bool>,
+    mut shutdown_rx: watch::Receiver<bool>,
 ) where
     S: AsyncRead + AsyncWrite + ReceiveAge + Unpin + Send + 'static,
 {
     let read_gate = ReadGate::new(api.limiter().clone(), pause_detector);
     let ctx = Arc::new(ConnectionContext {
         api,
-        stopping: stopped.clone(),
+        shutdown_flag: shutdown_rx.clone(),
         state: read_gate.state.clone(),
     });
     let service_ctx = ctx.clone();
     let stream = ClientStream::new(stream).with_read_gate(read_gate);
-    // Peer authentication is bound to this connection.
+    // Create per-connection authentication state, so that a peer's handshake is valid only on this
+    // connection.
     let connection = Arc::new(http::ConnectionAuth::new(binding));
     let service = service_fn(move |mut request: Request<Incoming>| {
         if request.uri().path() == http::PEER_PATH {
@@ -314,8 +317,9 @@ pub async fn serve_connection<S>(
                 ctx.api.handle(request, remote_addr).await
             };
             let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-            // Close keep-alive connections, so that their clients reconnect to another node.
-            let should_close = is_stale || *ctx.stopping.borrow() || ctx.api.is_draining();
+            // After a stale request, or while stopping or draining, close the keep-alive connection
+            // so that the client reconnects to another node.
+            let should_close = is_stale || *ctx.shutdown_flag.borrow() || ctx.api.is_draining();
             if should_close && !is_upgrade {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
@@ -331,23 +335,24 @@ pub async fn serve_connection<S>(
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     let mut connection = std::pin::pin!(connection);
-    let result = match run_until_shutdown(connection.as_mut(), &ctx.stopping, &mut stopped).await {
-        Some(result) => result,
-        None => match tokio::time::timeout(SHUTDOWN_LINGER, connection.as_mut()).await {
-            Ok(result) => result,
-            Err(_) => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
-            }
-        },
-    };
+    let result =
+        match run_until_shutdown(connection.as_mut(), &ctx.shutdown_flag, &mut shutdown_rx).await {
+            Some(result) => result,
+            None => match tokio::time::timeout(SHUTDOWN_LINGER, connection.as_mut()).await {
+                Ok(result) => result,
+                Err(_) => {
+                    connection.as_mut().graceful_shutdown();
+                    connection.await
+                }
+            },
+        };
     if let Err(error) = result {
         tracing::debug!(%error, "connection closed with an error");
     }
 }
 
-/// Handles a single request on a connection over the limit. Clients get 503; peers and health
-/// probes are served.
+/// Handles a single request on a connection accepted beyond the connection limit. Clients get 503;
+/// peers and health probes are served.
 async fn serve_overflow_connection(stream: Stream, remote_addr: SocketAddr, api: Arc<Api>) {
     let connection = Arc::new(http::ConnectionAuth::new(stream.channel_binding()));
     let builder = api.connection_builder();
@@ -385,17 +390,17 @@ mod tests {
     #[tokio::test]
     async fn busy_connection_sees_shutdown_signal() {
         for signal in [Some(true), None] {
-            let (stop, mut stopped) = watch::channel(false);
-            let stopping = stopped.clone();
+            let (stop, mut shutdown_rx) = watch::channel(false);
+            let shutdown_flag = shutdown_rx.clone();
             let mut remaining_wakes = 5;
-            let busy = pin!(poll_fn(|context| {
+            let busy_future = pin!(poll_fn(|context| {
                 if remaining_wakes > 0 {
                     remaining_wakes -= 1;
                     context.waker().wake_by_ref();
                 }
                 Poll::<()>::Pending
             }));
-            let connection = run_until_shutdown(busy, &stopping, &mut stopped);
+            let connection = run_until_shutdown(busy_future, &shutdown_flag, &mut shutdown_rx);
             let send_signal = async move {
                 for _ in 0..10 {
                     tokio::task::yield_now().await;
@@ -416,17 +421,17 @@ mod tests {
             assert_eq!(outcome.expect("shutdown is noticed"), None, "{signal:?}");
         }
         // A task that has exhausted its cooperative budget must still see the signal.
-        let (stop, mut stopped) = watch::channel(false);
-        let stopping = stopped.clone();
+        let (stop, mut shutdown_rx) = watch::channel(false);
+        let shutdown_flag = shutdown_rx.clone();
         let outcome = tokio::spawn(async move {
-            let busy = pin!(poll_fn(|context| {
+            let busy_future = pin!(poll_fn(|context| {
                 while tokio::task::coop::has_budget_remaining() {
-                    let used = pin!(tokio::task::coop::consume_budget()).poll(context);
-                    assert!(used.is_ready(), "there was budget");
+                    let budget_poll = pin!(tokio::task::coop::consume_budget()).poll(context);
+                    assert!(budget_poll.is_ready(), "there was budget");
                 }
                 Poll::<()>::Pending
             }));
-            run_until_shutdown(busy, &stopping, &mut stopped).await
+            run_until_shutdown(busy_future, &shutdown_flag, &mut shutdown_rx).await
         });
         for _ in 0..10 {
             tokio::task::yield_now().await;
@@ -434,9 +439,9 @@ mod tests {
         stop.send(true).expect("the receiver is alive");
         let outcome = tokio::time::timeout(Duration::from_secs(60), outcome).await;
         assert_eq!(outcome.expect("shutdown is noticed").expect("the task finishes"), None);
-        let (_stop, mut stopped) = watch::channel(false);
-        let stopping = stopped.clone();
+        let (_stop, mut shutdown_rx) = watch::channel(false);
+        let shutdown_flag = shutdown_rx.clone();
         let done = pin!(std::future::ready(7));
-        assert_eq!(run_until_shutdown(done, &stopping, &mut stopped).await, Some(7));
+        assert_eq!(run_until_shutdown(done, &shutdown_flag, &mut shutdown_rx).await, Some(7));
     }
 }

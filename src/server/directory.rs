@@ -39,7 +39,7 @@ fn identities(dir: &Path) -> std::io::Result<Vec<FileIdentity>> {
 
 /// Returns the first path that was deleted or replaced, if any. A file that cannot be checked
 /// counts as present.
-fn first_lost(identities: &[FileIdentity]) -> Option<&Path> {
+fn first_lost_path(identities: &[FileIdentity]) -> Option<&Path> {
     let is_lost = |(path, dev, ino): &&FileIdentity| match std::fs::metadata(path) {
         Ok(metadata) => (metadata.dev(), metadata.ino()) != (*dev, *ino),
         Err(error) => error.kind() == ErrorKind::NotFound,
@@ -49,7 +49,7 @@ fn first_lost(identities: &[FileIdentity]) -> Option<&Path> {
 
 /// Polls the data directory and returns the first path that is deleted or replaced. Returns `None`
 /// if the node stops first.
-pub async fn watch(dir: PathBuf, node: Weak<Node>) -> Option<PathBuf> {
+pub async fn watch_data_dir(dir: PathBuf, node: Weak<Node>) -> Option<PathBuf> {
     let result = tokio::task::spawn_blocking(move || identities(&dir)).await;
     let Ok(Ok(identities)) = result else {
         return None;
@@ -60,10 +60,11 @@ pub async fn watch(dir: PathBuf, node: Weak<Node>) -> Option<PathBuf> {
         node.upgrade()?;
         let identities = identities.clone();
         let result =
-            tokio::task::spawn_blocking(move || first_lost(&identities).map(Path::to_owned)).await;
+            tokio::task::spawn_blocking(move || first_lost_path(&identities).map(Path::to_owned))
+                .await;
         if let Ok(Some(path)) = result {
-            // A node that is stopping to repeat its admission check may have moved the files
-            // itself.
+            // Report the loss only if the node is still running: a node that is stopping may have
+            // moved the files itself.
             let is_running = node.upgrade().is_some_and(|node| !node.is_draining());
             return is_running.then_some(path);
         }
@@ -82,13 +83,13 @@ mod tests {
         let file = dir.join("items-00.db");
         std::fs::write(&file, "").expect("written");
         std::fs::write(dir.join("note"), "").expect("written");
-        let before = identities(&dir).expect("the directory exists");
-        assert_eq!((before.len(), first_lost(&before)), (2, None));
+        let original_identities = identities(&dir).expect("the directory exists");
+        assert_eq!((original_identities.len(), first_lost_path(&original_identities)), (2, None));
         // Replace the database with a different file of the same name.
         std::fs::write(dir.join("other"), "").expect("written");
         std::fs::rename(dir.join("other"), &file).expect("renamed");
-        assert_eq!(first_lost(&before), Some(file.as_path()));
+        assert_eq!(first_lost_path(&original_identities), Some(file.as_path()));
         std::fs::remove_dir_all(&dir).expect("deleted");
-        assert_eq!(first_lost(&before), Some(dir.as_path()));
+        assert_eq!(first_lost_path(&original_identities), Some(dir.as_path()));
     }
 }

@@ -50,12 +50,13 @@ impl HealthProblem {
 /// Returns each live member's clock offset from the median, in microseconds. Cluster time follows
 /// the median, see [`kinfold_causality::expiry::ClusterClock`].
 fn clock_offsets(view: &ClusterView) -> Vec<(&MemberView, i64)> {
-    let reachable = view.members.iter().filter(|member| member.up);
-    let reachable = reachable.filter_map(|member| Some((member, member.clock_offset_us?)));
-    let mut clock_offsets: Vec<(&MemberView, i64)> = reachable.collect();
+    let reachable_members = view.members.iter().filter(|member| member.is_up);
+    let reachable_members =
+        reachable_members.filter_map(|member| Some((member, member.clock_offset_us?)));
+    let mut clock_offsets: Vec<(&MemberView, i64)> = reachable_members.collect();
     clock_offsets.sort_by_key(|(_, ahead_us)| *ahead_us);
-    let middle = clock_offsets.len().saturating_sub(1) / 2;
-    let median_us = clock_offsets.get(middle).map_or(0, |(_, ahead_us)| *ahead_us);
+    let median_index = clock_offsets.len().saturating_sub(1) / 2;
+    let median_us = clock_offsets.get(median_index).map_or(0, |(_, ahead_us)| *ahead_us);
     for (_, ahead_us) in &mut clock_offsets {
         *ahead_us = ahead_us.saturating_sub(median_us);
     }
@@ -64,17 +65,21 @@ fn clock_offsets(view: &ClusterView) -> Vec<(&MemberView, i64)> {
 
 /// Returns the current health problems with their log messages.
 fn current_problems(view: &ClusterView) -> BTreeMap<HealthProblem, String> {
-    let others = view.members.iter().filter(|member| member.node != view.node);
-    let unreachable: Vec<&MemberView> = others.clone().filter(|member| !member.up).collect();
+    let other_members = view.members.iter().filter(|member| member.node != view.node);
+    let unreachable_members: Vec<&MemberView> =
+        other_members.clone().filter(|member| !member.is_up).collect();
     let mut problems = BTreeMap::new();
-    if !unreachable.is_empty() && unreachable.len() == others.count() {
+    if !unreachable_members.is_empty() && unreachable_members.len() == other_members.count() {
         let message = "no other member is reachable: this node is cut off, or they are all down; requests that need them are rejected";
         problems.insert(HealthProblem::Isolated, message.to_owned());
     } else {
-        problems.extend(unreachable.into_iter().map(|MemberView { node, address, .. }| {
-            let message = format!("the member {node} at {address} is unreachable from this node");
-            (HealthProblem::MemberUnreachable(node.clone()), message)
-        }));
+        problems.extend(unreachable_members.into_iter().map(
+            |MemberView { node, address, .. }| {
+                let message =
+                    format!("the member {node} at {address} is unreachable from this node");
+                (HealthProblem::MemberUnreachable(node.clone()), message)
+            },
+        ));
     }
     for (MemberView { node, .. }, ahead_us) in clock_offsets(view) {
         if ahead_us.saturating_abs() > MAX_CLOCK_SKEW_US {
@@ -94,25 +99,28 @@ fn current_problems(view: &ClusterView) -> BTreeMap<HealthProblem, String> {
 /// logged.
 #[derive(Default)]
 struct HealthMonitor {
-    previous: BTreeSet<HealthProblem>,
-    logged: BTreeSet<HealthProblem>,
+    previous_problems: BTreeSet<HealthProblem>,
+    logged_problems: BTreeSet<HealthProblem>,
 }
 
 impl HealthMonitor {
     /// Runs one health check. Returns the log messages for new problems and for resolved problems.
     fn check(&mut self, view: &ClusterView) -> (Vec<String>, Vec<String>) {
         let current = current_problems(view);
-        let resolved = self.logged.iter().filter(|problem| !current.contains_key(problem));
-        let resolved = resolved.map(HealthProblem::resolved_message).collect();
-        self.logged.retain(|problem| current.contains_key(problem));
-        let mut started = Vec::new();
+        let resolved_messages =
+            self.logged_problems.iter().filter(|problem| !current.contains_key(problem));
+        let resolved_messages = resolved_messages.map(HealthProblem::resolved_message).collect();
+        self.logged_problems.retain(|problem| current.contains_key(problem));
+        let mut new_warnings = Vec::new();
         for (problem, message) in &current {
-            if self.previous.contains(problem) && self.logged.insert(problem.clone()) {
-                started.push(message.clone());
+            if self.previous_problems.contains(problem)
+                && self.logged_problems.insert(problem.clone())
+            {
+                new_warnings.push(message.clone());
             }
         }
-        self.previous = current.into_keys().collect();
-        (started, resolved)
+        self.previous_problems = current.into_keys().collect();
+        (new_warnings, resolved_messages)
     }
 }
 
@@ -123,9 +131,10 @@ fn ignored_setting_warnings(config: &Config, partitions: u32, replicas: u32) -> 
         ("cluster.partitions", config.cluster.partitions, partitions),
         ("cluster.replicas", config.cluster.replicas, replicas),
     ];
-    let mismatched = settings.into_iter().filter(|(_, configured, actual)| configured != actual);
-    let explicit = mismatched.filter(|(key, ..)| config.is_set(key));
-    explicit.map(|(key, configured, actual)| {
+    let mismatched_settings =
+        settings.into_iter().filter(|(_, configured, actual)| configured != actual);
+    let explicit_mismatches = mismatched_settings.filter(|(key, ..)| config.is_set(key));
+    explicit_mismatches.map(|(key, configured, actual)| {
         format!(
             "{key} is {configured} in the config but has no effect: the cluster was bootstrapped with {actual}, which cannot change"
         )
@@ -149,17 +158,17 @@ async fn warn_about_ignored_settings(node: &Weak<Node>, config: &Config) {
 }
 
 /// Runs periodic health checks until the node is dropped.
-pub async fn watch(node: Weak<Node>, config: Config) {
+pub async fn monitor_health(node: Weak<Node>, config: Config) {
     warn_about_ignored_settings(&node, &config).await;
     let mut monitor = HealthMonitor::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
-        let (started, resolved) = monitor.check(&node.cluster_view());
-        for message in started {
+        let (new_warnings, resolved_messages) = monitor.check(&node.cluster_view());
+        for message in new_warnings {
             tracing::warn!(node = %config.node.name, "{message}");
         }
-        for message in resolved {
+        for message in resolved_messages {
             tracing::info!(node = %config.node.name, "{message}");
         }
     }
@@ -178,11 +187,11 @@ mod tests {
             address: "10.0.0.9:8101".into(),
             release: "0.2",
             status: "up",
-            up: *up,
+            is_up: *up,
             zone: "default".into(),
             weight: 1.0,
-            partitions: 0,
-            hints: 0,
+            partition_count: 0,
+            hint_count: 0,
             clock_offset_us: Some(ahead_s * 1_000_000),
             security_status: Default::default(),
         });
@@ -192,24 +201,28 @@ mod tests {
             layout_version: 1,
             read_layout_version: 1,
             members: members.collect(),
-            under_replicated: 0,
+            under_replicated_partitions: 0,
             misplaced_items: 0,
             transfers: Vec::new(),
         }
     }
 
-    /// Returns the warnings for a persistent cluster state, and asserts that each is logged once
-    /// and later resolved.
+    /// Runs repeated health checks on an unchanging `members` list and returns the warnings.
+    /// Asserts that each warning is logged once and later resolved.
     fn logged_warnings(members: &[(&str, bool, i64)]) -> Vec<String> {
         let mut monitor = HealthMonitor::default();
         assert_eq!(monitor.check(&view(members)), Default::default(), "too early");
-        let (started, resolved) = monitor.check(&view(members));
-        assert!(resolved.is_empty(), "{resolved:?}");
+        let (new_warnings, resolved_messages) = monitor.check(&view(members));
+        assert!(resolved_messages.is_empty(), "{resolved_messages:?}");
         assert_eq!(monitor.check(&view(members)), Default::default(), "twice");
         let healthy = view(&[("a", true, 0), ("b", true, 0), ("c", true, 0)]);
-        let (restarted, resolved) = monitor.check(&healthy);
-        assert_eq!((restarted.len(), resolved.len()), (0, started.len()), "{resolved:?}");
-        started
+        let (repeated_warnings, resolved_messages) = monitor.check(&healthy);
+        assert_eq!(
+            (repeated_warnings.len(), resolved_messages.len()),
+            (0, new_warnings.len()),
+            "{resolved_messages:?}"
+        );
+        new_warnings
     }
 
     #[test]

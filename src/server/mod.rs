@@ -76,8 +76,8 @@ pub fn check_config_files(config: &Config) -> anyhow::Result<()> {
     NodeSecrets::open(config, config.node.listen).map(drop)
 }
 
-/// Returns the reason why peers would reject this node's TLS certificate. Returns `None` if they
-/// would accept it or there is no certificate.
+/// Returns the reason why peers would reject this node's TLS certificate, or `None` if the
+/// certificate is acceptable or none is configured.
 pub fn certificate_problem(config: &Config) -> Option<String> {
     let secrets = NodeSecrets::open(config, config.node.listen).ok()?;
     secrets.certificate_problem((SystemClock::new().now().wall_us / 1_000_000) as i64)
@@ -136,15 +136,15 @@ async fn serve(
 }
 
 /// Adds access control and the DynamoDB handler to the HTTP API, and starts their background tasks.
-fn build_api(api: Api, node: &Arc<Node>, guard: AccessControl) -> Arc<Api> {
-    if let Some(secrets) = guard.secrets.clone() {
+fn build_api(api: Api, node: &Arc<Node>, access_control: AccessControl) -> Arc<Api> {
+    if let Some(secrets) = access_control.secrets.clone() {
         tokio::spawn(signing_secrets::reencrypt_loop(Arc::downgrade(node), secrets));
     }
-    Arc::new(api.with_dynamodb(kinfold_dynamodb::start(node)).with_access_control(guard))
+    Arc::new(api.with_dynamodb(kinfold_dynamodb::start(node)).with_access_control(access_control))
 }
 
-/// Starts and runs a node that passed the admission check. Returns true after a shutdown request,
-/// and false if the node has to repeat the check.
+/// Runs a node that passed the admission check (peers confirmed that it may join). Returns true
+/// after a shutdown request, and false if the node must repeat the admission check.
 async fn run_admitted_node(
     config: &Config,
     listener: &Listener,
@@ -158,13 +158,15 @@ async fn run_admitted_node(
     let (node, metrics, transport) = (&components.node, &components.metrics, &components.transport);
     let notify_task = tokio::spawn(supervisor::notify_when_ready(Arc::downgrade(node)));
     // Peers and clients share a port. From here on, peer connections are handed to the transport.
-    startup_state.peers.send_replace(PeerConnectionPolicy::Accept(transport.clone()));
+    startup_state
+        .peer_connection_policy
+        .send_replace(PeerConnectionPolicy::Accept(transport.clone()));
     let secrets = admission.secrets().clone();
     let peer_identity = admission.peer_identity().clone();
-    let peer = placeholder::peer_handler(
+    let peer_handler = placeholder::peer_handler(
         node,
-        &startup_state.peers,
-        admission.presence(startup_state),
+        &startup_state.peer_connection_policy,
+        admission.admission_status(startup_state),
         peer_identity,
     );
     let metric_sources = (secrets.clone(), clock.clone(), transport.clone());
@@ -174,21 +176,23 @@ async fn run_admitted_node(
         families.extend(transport_metrics(&transport.stats()));
         families
     }));
-    let api = Api::new(node.clone(), metrics.clone(), clock.clone(), peer);
+    let api = Api::new(node.clone(), metrics.clone(), clock.clone(), peer_handler);
     let api = api.with_idle_timeout(config.serving.idle_timeout);
-    let api = build_api(api, node, secrets.guard(startup_state.created_by_v0_1));
+    let api = build_api(api, node, secrets.access_control(startup_state.created_by_v0_1));
     tokio::spawn(secrets.clone().reload_periodically(Arc::downgrade(node), clock.clone()));
     let reload_task = reload::apply_reloads(reloads.clone(), Arc::downgrade(node));
     let reload_task = tokio::spawn(reload_task);
     let acceptor = listener.acceptor(secrets.certificate());
     let acceptor = acceptor.context("failed to set up the listener")?;
-    let (stop, stopped) = watch::channel(false);
-    let (close, closed) = oneshot::channel::<()>();
-    let closed = async move {
-        // Dropping the sender also signals the close.
-        let _result = closed.await;
+    let (stop_tx, stop_rx) = watch::channel(false);
+    let (stop_accepting_tx, stop_accepting_rx) = oneshot::channel::<()>();
+    let stop_accepting_rx = async move {
+        // Ignore the receive error: dropping the sender is the signal to stop accepting
+        // connections.
+        let _result = stop_accepting_rx.await;
     };
-    let accept_task = tokio::spawn(connections::serve(acceptor, api, secrets, stopped, closed));
+    let accept_task =
+        tokio::spawn(connections::serve(acceptor, api, secrets, stop_rx, stop_accepting_rx));
     let is_shutdown = tokio::select! {
         () = shutdown => true,
         () = admission.monitor(node, startup_state) => false,
@@ -207,12 +211,12 @@ async fn run_admitted_node(
     if is_shutdown {
         node.transfer_leadership().await;
     }
-    drop(close);
+    drop(stop_accepting_tx);
     accept_task.await.context("accepting connections")?;
     if is_shutdown {
         listener.shutdown();
     }
-    components.stop(stop).await?;
+    components.stop(stop_tx).await?;
     Ok(is_shutdown)
 }
 
@@ -235,8 +239,8 @@ impl NodeComponents {
         if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
             tracing::warn!("some requests were not finished in {DRAIN_TIMEOUT:?}");
         }
-        // Peers learn of the shutdown from rejections. Linger so that requests they have already
-        // forwarded are rejected too, instead of being lost with the connection.
+        // Keep peer connections open briefly, so that requests already forwarded to this node get a
+        // rejection instead of being lost. The rejections also tell peers of the shutdown.
         tokio::time::sleep(connections::SHUTDOWN_LINGER).await;
         self.transport.close().await;
         let (workers, store) = (self.workers, self.store);

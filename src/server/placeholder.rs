@@ -26,7 +26,8 @@ use tokio::task::JoinHandle;
 use super::connections;
 use super::secrets::NodeSecrets;
 
-/// The status that a node reports in response to a peer's admission query.
+/// The status that a node reports to a peer that is checking whether it may join the cluster (the
+/// admission check).
 #[derive(Clone, Copy, Debug)]
 pub struct AdmissionStatus {
     pub incarnation: ProcessInstance,
@@ -40,8 +41,8 @@ pub struct AdmissionStatus {
 /// Determines how incoming peer connections are handled.
 #[derive(Clone)]
 pub enum PeerConnectionPolicy {
-    /// Hold the connection while the admission check is pending. The real node then takes it over,
-    /// so the peer only sees a slow start.
+    /// Hold the peer connection open while this node checks whether it may join the cluster. The
+    /// node takes over the connection once started, so the peer only sees a delay.
     Wait,
     Reject,
     Accept(Arc<HttpTransport>),
@@ -90,8 +91,8 @@ pub fn peer_handler(
     })
 }
 
-/// Creates a node with an in-memory store and no modules, and returns it with its initial effects.
-/// The node takes no part in the cluster unless `removed_membership` is set.
+/// Creates a node with an in-memory store and no WASM modules, and returns the node and its startup
+/// effects. The node stays out of the cluster protocol unless `removed_membership` is set.
 fn create_in_memory_node(
     identity: &NodeIdentity,
     removed_membership: Option<MembershipRecord>,
@@ -112,14 +113,14 @@ fn create_in_memory_node(
     if !was_removed {
         machine.exclude_from_cluster(MembershipFault::AdmissionPending);
     }
-    let ports = NodeServices {
+    let services = NodeServices {
         clock,
         store,
         module_runner: Arc::new(NoModules),
         modules: Arc::new(NoModules),
         metrics,
     };
-    let node = Node::new(identity.name.clone(), machine, ports);
+    let node = Node::new(identity.name.clone(), machine, services);
     (node, initial_effects)
 }
 
@@ -129,8 +130,8 @@ pub struct PlaceholderNode {
     transport: Arc<HttpTransport>,
     peer_policy: watch::Sender<PeerConnectionPolicy>,
     accept_task: JoinHandle<()>,
-    close: oneshot::Sender<()>,
-    stop: watch::Sender<bool>,
+    stop_accepting_tx: oneshot::Sender<()>,
+    stop_tx: watch::Sender<bool>,
 }
 
 impl PlaceholderNode {
@@ -149,16 +150,17 @@ impl PlaceholderNode {
         let metrics = Arc::new(Metrics::new());
         let (node, initial_effects) =
             create_in_memory_node(identity, removed_membership, clock.clone(), metrics.clone());
-        let receiver = Arc::downgrade(&node);
+        let weak_node = Arc::downgrade(&node);
         let deliver: DeliverFn =
-            Arc::new(move |inputs: &mut Vec<Input>| match receiver.upgrade() {
+            Arc::new(move |inputs: &mut Vec<Input>| match weak_node.upgrade() {
                 Some(node) => node.step_with_inbox(inputs),
                 None => inputs.clear(),
             });
         let peer_identity = secrets.identity(&identity.name, &identity.address);
         let handler_identity = peer_identity.clone();
         let transport = Arc::new(HttpTransport::new(peer_identity.clone(), deliver));
-        // A node that is only waiting for admission must not run the startup effects of a new node.
+        // Discard the state machine's startup effects unless the node was removed: a node that
+        // waits for admission must not act like a new node.
         let initial_effects = if was_removed { initial_effects } else { Vec::new() };
         node.start(transport.clone(), initial_effects, move |cluster| {
             peer_identity.join_cluster(cluster);
@@ -171,18 +173,31 @@ impl PlaceholderNode {
         let peer = peer_handler(&node, &peer_policy, status, handler_identity);
         let api = Api::new(node.clone(), metrics, clock, peer);
         let api = api.with_dynamodb(kinfold_dynamodb::start_placeholder(&node));
-        let api = Arc::new(api.with_access_control(secrets.guard(created_by_v0_1)));
+        let api = Arc::new(api.with_access_control(secrets.access_control(created_by_v0_1)));
         let acceptor = listener.acceptor(secrets.certificate());
         let acceptor = acceptor.context("failed to set up the listener")?;
-        let (stop, stopped) = watch::channel(false);
-        let (close, closed) = oneshot::channel::<()>();
-        let closed = async move {
-            // Dropping the sender also signals the close.
-            let _result = closed.await;
+        let (stop_tx, stop_rx) = watch::channel(false);
+        let (stop_accepting_tx, stop_accepting_rx) = oneshot::channel::<()>();
+        let stop_accepting_rx = async move {
+            // Ignore the receive error: dropping the sender is the signal to stop accepting
+            // connections.
+            let _result = stop_accepting_rx.await;
         };
-        let accept_task =
-            tokio::spawn(connections::serve(acceptor, api, secrets.clone(), stopped, closed));
-        Ok(PlaceholderNode { node, transport, peer_policy, accept_task, close, stop })
+        let accept_task = tokio::spawn(connections::serve(
+            acceptor,
+            api,
+            secrets.clone(),
+            stop_rx,
+            stop_accepting_rx,
+        ));
+        Ok(PlaceholderNode {
+            node,
+            transport,
+            peer_policy,
+            accept_task,
+            stop_accepting_tx,
+            stop_tx,
+        })
     }
 
     /// Reports `reason` on `/readyz` and starts rejecting peer connections.
@@ -194,9 +209,9 @@ impl PlaceholderNode {
     /// Stops the placeholder and releases the listener for the real node. Connected clients get
     /// their responses first. Waiting peers are held until the returned sender sets a new policy.
     pub async fn close(self) -> anyhow::Result<watch::Sender<PeerConnectionPolicy>> {
-        drop(self.close);
+        drop(self.stop_accepting_tx);
         self.accept_task.await.context("accepting connections")?;
-        self.stop.send_replace(true);
+        self.stop_tx.send_replace(true);
         self.transport.close().await;
         Ok(self.peer_policy)
     }

@@ -33,15 +33,17 @@ const WRITE_TIMEOUT_MS: u64 = 10_000;
 /// Delay before retrying when the node is not ready or a quorum is unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Imports every abandoned store found in `data_dir`.
+/// Imports the items of every store in `data_dir` that is left over from this node's former
+/// single-node cluster.
 pub async fn import_abandoned_stores(node: Arc<Node>, data_dir: PathBuf) {
     let entries = std::fs::read_dir(&data_dir).into_iter().flatten().flatten();
     let is_abandoned = |path: &PathBuf| {
         let name = path.file_name().and_then(|name| name.to_str());
         name.is_some_and(|name| name.starts_with(ABANDONED_CLUSTER_DIR_PREFIX))
     };
-    let abandoned: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_abandoned).collect();
-    for path in abandoned {
+    let abandoned_dirs: Vec<PathBuf> =
+        entries.map(|entry| entry.path()).filter(is_abandoned).collect();
+    for path in abandoned_dirs {
         if let Err(error) = import_store(&node, &path).await {
             tracing::error!(
                 path = %path.display(), %error,
@@ -51,27 +53,29 @@ pub async fn import_abandoned_stores(node: Arc<Node>, data_dir: PathBuf) {
     }
 }
 
-/// A table of the abandoned cluster, and the compatible table of the current cluster if there is
-/// one.
+/// A table of this node's former single-node cluster, and the compatible table of the current
+/// cluster if there is one.
 struct TableMapping {
     source: Arc<Table>,
     destination: Option<Arc<Table>>,
 }
 
 fn map_tables(old_catalog: &Catalog, current_tables: &kinfold_node::Tables) -> Vec<TableMapping> {
-    let counterpart = |source: &Arc<Table>| {
+    let find_compatible_table = |source: &Arc<Table>| {
         let destination = current_tables.get(&source.name).cloned();
         destination.filter(|destination| {
-            let kind = |table: &Table| {
+            let compatibility_settings = |table: &Table| {
                 let definition = &table.definition;
                 let reconciler = definition.reconciler.clone();
                 (definition.sort_keys, reconciler, definition.consistency)
             };
-            kind(source) == kind(destination)
+            compatibility_settings(source) == compatibility_settings(destination)
         })
     };
     let old_catalog = old_catalog.resolve().into_values();
-    old_catalog.map(|source| TableMapping { destination: counterpart(&source), source }).collect()
+    old_catalog
+        .map(|source| TableMapping { destination: find_compatible_table(&source), source })
+        .collect()
 }
 
 async fn import_store(node: &Arc<Node>, path: &Path) -> anyhow::Result<()> {
@@ -86,7 +90,7 @@ async fn import_store(node: &Arc<Node>, path: &Path) -> anyhow::Result<()> {
     let partitions = membership.layouts.last().map_or(0, |layout| layout.partitions());
     node.import_catalog(&membership.catalog);
     let tables = map_tables(&membership.catalog, &node.tables());
-    let (mut imported, mut skipped) = (0_u64, 0_u64);
+    let (mut imported_count, mut skipped_count) = (0_u64, 0_u64);
     for partition in (0..partitions).map(Partition) {
         let reader = store.clone();
         let rows = tokio::task::spawn_blocking(move || reader.scan(partition)).await??;
@@ -106,9 +110,9 @@ async fn import_store(node: &Arc<Node>, path: &Path) -> anyhow::Result<()> {
                 let table = mapping.and_then(|mapping| mapping.destination.as_deref());
                 match table {
                     Some(table) if write_with_retry(node, table, &key, &operation).await => {
-                        imported += 1
+                        imported_count += 1
                     }
-                    _ => skipped += 1,
+                    _ => skipped_count += 1,
                 }
             }
         }
@@ -118,14 +122,14 @@ async fn import_store(node: &Arc<Node>, path: &Path) -> anyhow::Result<()> {
     let imported_dir =
         path.with_file_name(format!("{IMPORTED_DIR_PREFIX}{}", name.unwrap_or_default()));
     std::fs::rename(path, &imported_dir)?;
-    if skipped > 0 {
+    if skipped_count > 0 {
         tracing::warn!(
-            values = skipped, path = %imported_dir.display(),
+            values = skipped_count, path = %imported_dir.display(),
             "some values were not imported: this cluster dropped their tables, defines them differently, or rejected the values"
         );
     }
     tracing::info!(
-        values = imported, path = %imported_dir.display(),
+        values = imported_count, path = %imported_dir.display(),
         "imported the items of this node's former single-node cluster; the directory can be deleted"
     );
     Ok(())

@@ -21,7 +21,7 @@ pub fn repair_settings(config: &Config) -> RepairSettings {
 }
 
 /// Extracts the table definitions from the config.
-pub fn tables(config: &Config) -> ConfigTables {
+pub fn config_tables(config: &Config) -> ConfigTables {
     let (tables, explicit_settings) = (config.tables.iter(), config.explicit_table_settings.iter());
     ConfigTables {
         file: config.file.clone(),
@@ -39,7 +39,7 @@ pub async fn apply_reloads(mut reloads: watch::Receiver<Config>, node: Weak<Node
         let config = reloads.borrow_and_update().clone();
         let Some(node) = node.upgrade() else { return };
         node.set_repair_settings(repair_settings(&config));
-        if let Err(error) = node.apply_config_tables(tables(&config)).await {
+        if let Err(error) = node.apply_config_tables(config_tables(&config)).await {
             tracing::error!(file = config.file, %error, "failed to apply the tables of the config file");
         }
         for warning in &config.warnings {

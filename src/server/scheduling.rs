@@ -11,7 +11,7 @@ use crate::config::Scheduling;
 #[cfg(target_os = "linux")]
 pub fn apply(scheduling: Scheduling) {
     match scheduling {
-        // Keep the inherited policy, which the operator may have chosen deliberately.
+        // Keep the inherited OS scheduling policy, which the operator may have chosen deliberately.
         Scheduling::Normal => {}
         Scheduling::Batch => {
             if let Err(error) = set_policy(libc::SCHED_BATCH) {

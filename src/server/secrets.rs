@@ -93,7 +93,7 @@ impl NodeSecrets {
     }
 
     /// Returns the reason why peers with the same CAs would reject this node's certificate, or
-    /// `None` if they would accept it. `now_s` is Unix time in seconds.
+    /// `None` if the certificate is acceptable. `now_s` is Unix time in seconds.
     pub fn certificate_problem(&self, now_s: i64) -> Option<String> {
         let (certificate, authorities) = (self.certificate.as_ref()?, self.authorities.as_ref()?);
         let advertised = self.config.node.advertise.as_deref();
@@ -119,16 +119,16 @@ impl NodeSecrets {
 
     /// Builds the access control settings for client requests. If kinfold 0.1 created the data
     /// directory, unknown `Host` headers only cause a warning.
-    pub fn guard(&self, created_by_v0_1: bool) -> AccessControl {
+    pub fn access_control(&self, created_by_v0_1: bool) -> AccessControl {
         let access = &self.config.access;
-        let configured = access.hosts.iter().map(|host| host.to_ascii_lowercase());
-        let own = [self.config.node.name.to_ascii_lowercase()].into_iter();
-        let advertised = self.config.node.advertise.as_deref();
-        let advertised = advertised.and_then(|address| address.rsplit_once(':'));
-        let advertised = advertised.map(|(host, _)| host.to_ascii_lowercase());
+        let configured_hosts = access.hosts.iter().map(|host| host.to_ascii_lowercase());
+        let own_name = [self.config.node.name.to_ascii_lowercase()].into_iter();
+        let advertised_host = self.config.node.advertise.as_deref();
+        let advertised_host = advertised_host.and_then(|address| address.rsplit_once(':'));
+        let advertised_host = advertised_host.map(|(host, _)| host.to_ascii_lowercase());
         let is_local_only = access.mode() == AuthMode::Off && self.listen_addr.ip().is_loopback();
         let hosts = is_local_only.then(|| AllowedHosts {
-            names: configured.chain(own).chain(advertised).collect(),
+            names: configured_hosts.chain(own_name).chain(advertised_host).collect(),
             warn_only: created_by_v0_1,
         });
         AccessControl {
@@ -166,26 +166,29 @@ impl NodeSecrets {
     /// Returns the metrics for peer authentication, plaintext connections and certificate expiry.
     pub fn metric_families(&self, clock: &dyn Clock) -> Vec<MetricFamily> {
         let mut metric_families = Vec::new();
-        let mut add =
+        let mut add_family =
             |name, help, samples| metric_families.push(MetricFamily { name, help, samples });
         let counter = |value| MetricSamples::Counter(vec![(Vec::new(), value)]);
         if self.secrets.is_some() {
             let help = "Peer connections that were not authenticated with the cluster secret";
             let unauthenticated = self.peer_auth.unauthenticated_count();
-            add("kinfold_unproven_peers", help, counter(unauthenticated));
+            add_family("kinfold_unproven_peers", help, counter(unauthenticated));
         }
         if let Some(certificate) = &self.certificate {
-            let plain = |from: &str, value| (vec![("from", from.to_owned())], value);
-            let to_peers = self.peer_tls.as_ref().map_or(0, PeerTls::plaintext_count);
-            let accepted = self.plaintext_connections.load(Ordering::Relaxed);
-            let counts = vec![plain("others", accepted), plain("this_node", to_peers)];
+            let labelled_sample = |from: &str, value| (vec![("from", from.to_owned())], value);
+            let outgoing_count = self.peer_tls.as_ref().map_or(0, PeerTls::plaintext_count);
+            let incoming_count = self.plaintext_connections.load(Ordering::Relaxed);
+            let counts = vec![
+                labelled_sample("others", incoming_count),
+                labelled_sample("this_node", outgoing_count),
+            ];
             let help = "Connections without TLS, by initiator";
-            add("kinfold_plain_connections", help, MetricSamples::Counter(counts));
+            add_family("kinfold_plain_connections", help, MetricSamples::Counter(counts));
             let now_s = (clock.now().wall_us / 1_000_000) as i64;
             let days = (certificate.expires_at_s() - now_s) as f64 / 86_400.0;
             let help = "Days until this node's certificate expires";
             let samples = MetricSamples::Gauge(vec![(Vec::new(), days)]);
-            add("kinfold_certificate_days_left", help, samples);
+            add_family("kinfold_certificate_days_left", help, samples);
         }
         metric_families
     }
@@ -193,11 +196,12 @@ impl NodeSecrets {
     /// Reloads the secret and TLS files and returns any error messages. Performs blocking I/O.
     fn reload(&self, now_s: i64) -> Vec<String> {
         let mut errors = Vec::new();
-        if let (Some(file), Some(shared)) = (&self.config.access.secret_file, &self.secrets) {
+        if let (Some(file), Some(shared_secrets)) = (&self.config.access.secret_file, &self.secrets)
+        {
             match Secrets::read(file) {
                 Ok(secrets) => {
-                    if shared.replace(secrets) {
-                        let secrets = shared.get().fingerprints();
+                    if shared_secrets.replace(secrets) {
+                        let secrets = shared_secrets.get().fingerprints();
                         tracing::info!(?secrets, "reloaded the cluster secrets");
                     }
                 }
@@ -207,8 +211,10 @@ impl NodeSecrets {
         let certificate = self.certificate.as_ref();
         let certificate = certificate.map(|certificate| certificate.reload(now_s));
         let authorities = self.authorities.as_ref().map(TrustStore::reload);
-        for reloaded in certificate.into_iter().chain(authorities) {
-            errors.extend(reloaded.err().map(|error| format!("{error}; {RELOAD_FAILED_SUFFIX}")));
+        for reload_result in certificate.into_iter().chain(authorities) {
+            errors.extend(
+                reload_result.err().map(|error| format!("{error}; {RELOAD_FAILED_SUFFIX}")),
+            );
         }
         errors.extend(self.certificate_problem(now_s));
         errors

@@ -70,8 +70,8 @@ impl ModuleRegistry for RegistryModules {
     }
 
     fn is_idempotent(&self, digest: Digest) -> bool {
-        let loaded = self.registry.sandbox().get_module(digest);
-        loaded.is_some_and(|loaded| loaded.supports_idempotency())
+        let loaded_module = self.registry.sandbox().get_module(digest);
+        loaded_module.is_some_and(|loaded_module| loaded_module.supports_idempotency())
     }
 
     fn inspect(&self, bytes: &Bytes, accept_unlawful: bool) -> Result<ModuleInfo, ModuleError> {
@@ -92,8 +92,8 @@ impl ModuleRegistry for RegistryModules {
     }
 
     fn stats(&self, digest: Digest) -> ModuleStats {
-        let loaded = self.registry.sandbox().get_module(digest);
-        loaded.map(|loaded| loaded.stats()).unwrap_or_default()
+        let loaded_module = self.registry.sandbox().get_module(digest);
+        loaded_module.map(|loaded_module| loaded_module.stats()).unwrap_or_default()
     }
 
     fn all_stats(&self) -> BTreeMap<Digest, ModuleStats> {
@@ -114,21 +114,22 @@ fn exit_after_failed_commit(node: &str, error: &StoreError) {
 
 /// Exits the process if the data directory is deleted or replaced.
 async fn exit_if_data_dir_lost(name: String, dir: PathBuf, node: Weak<Node>) {
-    if let Some(lost) = directory::watch(dir, node).await {
+    if let Some(lost_path) = directory::watch_data_dir(dir, node).await {
         logging::print_to_stderr(&format!(
             "kinfold: node {name} is exiting because {} was deleted or replaced while it ran; \
              data stored since then is lost; restart the node to rebuild it from its peers",
-            lost.display()
+            lost_path.display()
         ));
         std::process::exit(EXIT_FAILED_SYNC);
     }
 }
 
-/// Builds the module runner: the worker pool, wrapped in the layers between it and the node.
+/// Builds the WASM module runner: the worker pool, wrapped in layers that quarantine failing
+/// modules, fall back to other module versions, and deduplicate identical calls.
 fn build_module_runner(workers: Arc<WorkerPool>, clock: &Arc<dyn Clock>) -> Arc<dyn ModuleRunner> {
-    let guarded = Arc::new(QuarantineRunner::new(workers, clock.clone()));
-    let with_fallbacks = Arc::new(VersionFallbackRunner::new(guarded, clock.clone()));
-    Arc::new(SingleFlightRunner::new(with_fallbacks, clock.clone()))
+    let quarantine_runner = Arc::new(QuarantineRunner::new(workers, clock.clone()));
+    let fallback_runner = Arc::new(VersionFallbackRunner::new(quarantine_runner, clock.clone()));
+    Arc::new(SingleFlightRunner::new(fallback_runner, clock.clone()))
 }
 
 /// The components of a running node, which are shut down after its connections have closed.
@@ -198,22 +199,22 @@ fn load_membership(
 ) -> anyhow::Result<Option<MembershipRecord>> {
     let record =
         store.read_metadata(MEMBERSHIP_RECORD).context("the membership record cannot be read")?;
-    let mut persisted = match &record {
+    let mut persisted_membership = match &record {
         _ if startup_state.membership.is_some() => startup_state.membership.clone(),
         None => None,
         Some(bytes) => Some(Machine::decode_membership_record(bytes).with_context(|| {
             format!("the membership record in {} cannot be used", dir.display())
         })?),
     };
-    if let Some(persisted) = &mut persisted {
+    if let Some(persisted_membership) = &mut persisted_membership {
         if store.needs_rebuild() {
             tracing::warn!("this node's store lost items; rebuilding from the other replicas");
         }
         if store.needs_rebuild() || startup_state.is_stale {
-            persisted.mark_data_lost();
+            persisted_membership.mark_data_lost();
         }
     }
-    Ok(persisted)
+    Ok(persisted_membership)
 }
 
 async fn open_store(config: &Config, rng: &mut SeededRng) -> anyhow::Result<Arc<SqliteStore>> {
@@ -256,10 +257,11 @@ async fn open_sandbox(config: &Config) -> anyhow::Result<SandboxComponents> {
     task.await?
 }
 
-/// Persists the metadata that the next startup's admission check needs.
+/// Persists the metadata that the next startup needs to check that this node may rejoin the
+/// cluster.
 ///
-/// This must happen before any peer learns of this incarnation. Otherwise peers could know of a
-/// start that the data directory does not, and would consider the directory stale.
+/// This must happen before any peer learns of this start of the node. Otherwise peers could know of
+/// a start that the data directory has no record of, and would consider the directory stale.
 async fn persist_startup_records(
     store: Arc<SqliteStore>,
     membership: Vec<u8>,
@@ -280,11 +282,11 @@ async fn persist_startup_records(
     if is_new {
         records.push((admission::INITIAL_FORMAT_RECORD, format::NEWEST.to_string().into_bytes()));
     }
-    let stored = tokio::task::spawn_blocking(move || {
+    let write_task = tokio::task::spawn_blocking(move || {
         let mut records = records.into_iter();
         records.try_for_each(|(name, bytes)| put_record(&store, name, bytes))
     });
-    stored.await?
+    write_task.await?
 }
 
 /// Precompiles the tables' modules so that the first request does not wait for compilation. The
@@ -312,10 +314,11 @@ pub(super) async fn start(
     let metrics = Arc::new(Metrics::new());
     let data_dir = config.node.data_dir.clone();
     let store = open_store(config, &mut rng).await?;
-    let (registry, workers, built_in) = open_sandbox(config).await?;
-    let persisted = load_membership(&store, startup_state, &data_dir)?;
-    let is_new = persisted.is_none();
-    let catalog = persisted.as_ref().map(|persisted| &persisted.catalog);
+    let (registry, workers, built_in_modules) = open_sandbox(config).await?;
+    let persisted_membership = load_membership(&store, startup_state, &data_dir)?;
+    let is_new = persisted_membership.is_none();
+    let catalog =
+        persisted_membership.as_ref().map(|persisted_membership| &persisted_membership.catalog);
     let digests = catalog.map(Catalog::digests).unwrap_or_default();
     let seed = rng.next_u64();
     let identity = admission.identity(&startup_state.seeds);
@@ -323,7 +326,7 @@ pub(super) async fn start(
     let (mut machine, mut initial_effects) = Machine::new(
         identity,
         GossipTiming::new(config.cluster.gossip_interval.as_millis() as u64),
-        persisted,
+        persisted_membership,
         store.incarnation(),
         clock.now(),
         Box::new(move || rng.next_u64()),
@@ -340,7 +343,7 @@ pub(super) async fn start(
     )
     .await?;
     load_modules(registry.clone(), digests).await?;
-    let ports = NodeServices {
+    let services = NodeServices {
         clock: clock.clone(),
         store: store.clone(),
         module_runner: build_module_runner(workers.clone(), clock),
@@ -350,17 +353,19 @@ pub(super) async fn start(
         }),
         metrics: metrics.clone(),
     };
-    let node = Node::new(config.node.name.clone(), machine, ports);
+    let node = Node::new(config.node.name.clone(), machine, services);
     node.set_security_status(admission.secrets().security_status());
     let transport = connect(config, admission, &node, &address, initial_effects);
-    node.propose_built_ins(built_in).await?;
-    node.apply_config_tables(reload::tables(config)).await.context("the config file's tables")?;
+    node.propose_built_ins(built_in_modules).await?;
+    node.apply_config_tables(reload::config_tables(config))
+        .await
+        .context("the config file's tables")?;
     if store.needs_rebuild() {
         tokio::spawn(record_rebuild_completion(node.clone(), store.clone()));
     }
-    let (name, weak) = (config.node.name.to_string(), Arc::downgrade(&node));
-    tokio::spawn(exit_if_data_dir_lost(name, data_dir.clone(), weak));
-    tokio::spawn(health_warnings::watch(Arc::downgrade(&node), config.clone()));
+    let (name, weak_node) = (config.node.name.to_string(), Arc::downgrade(&node));
+    tokio::spawn(exit_if_data_dir_lost(name, data_dir.clone(), weak_node));
+    tokio::spawn(health_warnings::monitor_health(Arc::downgrade(&node), config.clone()));
     tokio::spawn(rejoin::import_abandoned_stores(node.clone(), data_dir));
     tokio::spawn(table_names::run_name_sync(Arc::downgrade(&node)));
     Ok(NodeComponents { node, store, transport, workers, metrics })

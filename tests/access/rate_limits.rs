@@ -14,12 +14,12 @@ fn rate_limit_exhausted_on_one_node_throttles_all_nodes() {
         let path = item_url("limited", format!("{node}"));
         cluster.client(node).put(&path, vec![b'x'; bytes])
     };
-    // One node may use the whole budget, and a full token bucket admits an oversized request. The
-    // resulting debt blocks writes for fifteen seconds.
+    // Write 25 seconds' worth of bytes through one node. The full token bucket admits the oversized
+    // request, and the deficit then blocks writes for fifteen seconds.
     put(0, 25 * BYTES_PER_SECOND).assert_status(204);
-    let rejected = put(0, 1);
-    assert!(rejected.header("retry-after").is_some());
-    let detail = rejected.assert_error(429, "throttled");
+    let throttled_response = put(0, 1);
+    assert!(throttled_response.header("retry-after").is_some());
+    let detail = throttled_response.assert_error(429, "throttled");
     assert!(detail.contains("bytes_per_second"), "{detail}");
     // The other nodes throttle too, although they have had no traffic.
     for node in [1, 2] {

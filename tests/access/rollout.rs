@@ -153,22 +153,22 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     let ca = ca.to_str().expect("text");
     let env_vars = [("KINFOLD_ENDPOINT", endpoint.as_str()), ("KINFOLD_CA", ca)];
     let all = "read,write,define,operate,observe,grant:*";
-    let admin = run_cli_ok(
+    let admin_key = run_cli_ok(
         &dir,
         &["access", "create", "admin", "--allow", all, "--secret-file", "kinfold.secret"],
         &env_vars,
     );
-    let admin_env = [&env_vars[..], &[("KINFOLD_KEY", admin.as_str())]].concat();
-    let create = |name: &str, allow: &str| {
+    let admin_env = [&env_vars[..], &[("KINFOLD_KEY", admin_key.as_str())]].concat();
+    let create_key = |name: &str, allow: &str| {
         run_cli_ok(&dir, &["access", "create", name, "--allow", allow], &admin_env)
     };
-    let service = create("service", "read,write:notes");
+    let service_key = create_key("service", "read,write:notes");
     let with_ca = Access::default().with_authorities(ca.as_ref()).expect("authorities");
     let with_key = |key: &str| with_ca.clone().with_key(key).expect("a key");
-    rollout.access = with_key(&service);
+    rollout.access = with_key(&service_key);
     for node in &rollout.cluster.nodes {
         let endpoint = format!("https://{}", node.address());
-        node.set_client(HttpClient::with_access(&endpoint, &with_key(&admin)));
+        node.set_client(HttpClient::with_access(&endpoint, &with_key(&admin_key)));
     }
 
     // All clients have access keys now, so enforce authentication.
@@ -176,11 +176,11 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     rollout.with_traffic("closing", &rollout.access, || {
         (0..3).for_each(|index| rollout.restart_with(index, &enforce_config));
     });
-    let anonymous = HttpClient::with_access(&endpoint, &with_ca);
-    anonymous.get("/v1/tables/notes/items/a").assert_error(401, "unauthenticated");
-    let plain = HttpClient::new(&[rollout.cluster.seeds()[0].clone()]);
+    let anonymous_client = HttpClient::with_access(&endpoint, &with_ca);
+    anonymous_client.get("/v1/tables/notes/items/a").assert_error(401, "unauthenticated");
+    let plaintext_client = HttpClient::new(&[rollout.cluster.seeds()[0].clone()]);
     let plain_endpoint = format!("http://{}", rollout.cluster.seeds()[0]);
-    plain.get("/healthz").assert_error(400, "tls_required");
+    plaintext_client.get("/healthz").assert_error(400, "tls_required");
     // Operational tools still work: the health check with only the node's config, and backups.
     let config = dir.join("a/node.toml");
     let config = config.to_str().expect("text");
@@ -192,8 +192,8 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     assert_eq!(rollout.metric_sum(0, "kinfold_unproven_peers_total"), 0.0);
     assert_eq!(rollout.metric_sum(0, "kinfold_plain_connections_total{from=\"this_node\"}"), 0.0);
 
-    // Every node rejects a revoked key.
-    let old = create("old", "read:notes");
+    // Every node rejects a revoked access key.
+    let old = create_key("old", "read:notes");
     let old_key_client = HttpClient::with_access(&endpoint, &with_key(&old));
     old_key_client.get("/v1/tables/notes/items/none").assert_error(404, "not_found");
     run_cli_ok(&dir, &["access", "revoke", "old"], &admin_env);
@@ -204,8 +204,8 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
             old_key_client.get("/v1/tables/notes/items/none").status.as_u16() == 401
         });
         old_key_client.get("/v1/tables/notes/items/none").assert_error(401, "revoked");
-        // The log names the revoked key once, not per request. Wait for the line, because logging
-        // is asynchronous.
+        // The log names the revoked access key once, not per request. Wait for the line, because
+        // logging is asynchronous.
         wait_until("the rejection is logged", || node.log_text().contains("code=\"revoked\""));
         let log = node.log_text();
         let mut lines = log.lines().filter(|line| line.contains("a client is refused"));
@@ -246,8 +246,8 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     });
 
     // Renew the TLS certificate without a restart.
-    let days = rollout.metric_sum(0, "kinfold_certificate_days_left");
-    assert!((390.0..400.0).contains(&days), "{days}");
+    let days_until_expiry = rollout.metric_sum(0, "kinfold_certificate_days_left");
+    assert!((390.0..400.0).contains(&days_until_expiry), "{days_until_expiry}");
     for extension in ["pem", "key"] {
         fs::remove_file(dir.join(format!("certificates/127.0.0.1.{extension}")))
             .expect("remove old certificate");
@@ -255,7 +255,7 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     run_cli_ok(&dir, &["access", "certificates", "127.0.0.1,localhost"], &[]);
     eventually("the new certificate is loaded", || {
         let days_now = rollout.metric_sum(0, "kinfold_certificate_days_left");
-        (days_now > days).then_some(()).ok_or_else(|| days_now.to_string())
+        (days_now > days_until_expiry).then_some(()).ok_or_else(|| days_now.to_string())
     });
 
     // A node with the wrong secret cannot join, and logs the reason.
@@ -280,7 +280,7 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     // No access key or secret may appear in any log.
     for node in &rollout.cluster.nodes {
         let log = node.log_text();
-        for secret in [&admin[20..], &service[20..], &lines()[0]] {
+        for secret in [&admin_key[20..], &service_key[20..], &lines()[0]] {
             assert!(!log.contains(secret), "node {} logged a secret", node.name);
         }
     }

@@ -78,9 +78,9 @@ fn documented_disaster_recovery_restores_cluster() {
     let endpoints: Vec<String> =
         ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
     let endpoints = endpoints.join(",");
-    let secret = bash_command(dir, &endpoints, "kinfold access init").output().expect("runs");
-    assert!(secret.status.success(), "{secret:?}");
-    assert!(dir.join("kinfold.secret").exists(), "{secret:?}");
+    let init_output = bash_command(dir, &endpoints, "kinfold access init").output().expect("runs");
+    assert!(init_output.status.success(), "{init_output:?}");
+    assert!(dir.join("kinfold.secret").exists(), "{init_output:?}");
 
     let steps = shell_blocks("## Disaster recovery");
     let [
@@ -130,9 +130,12 @@ fn documented_disaster_recovery_restores_cluster() {
         let (succeeded, output_text) = run(&format!("{export_key}\n{step}"));
         assert!(succeeded, "{step}: {output_text}");
     }
-    let (_, alice) =
+    let (_, restored_values) =
         run(&format!("{export_key}\nkinfold get profiles alice; kinfold get carts alice"));
-    assert!(alice.contains("Alice") && alice.contains(r#"{"apple":1}"#), "{alice}");
+    assert!(
+        restored_values.contains("Alice") && restored_values.contains(r#"{"apple":1}"#),
+        "{restored_values}"
+    );
     // Restoring into a new table needs the define and write permissions, but not read.
     let (succeeded, output_text) = run(&format!(
         "{export_key}
@@ -140,8 +143,8 @@ fn documented_disaster_recovery_restores_cluster() {
          kinfold --key-file helper.key restore all.backup --table carts --as carts_again"
     ));
     assert!(succeeded, "{output_text}");
-    let (_, denial) = run("kinfold --key-file helper.key list carts_again");
-    assert!(denial.contains("read:carts_again"), "{denial}");
+    let (_, denial_message) = run("kinfold --key-file helper.key list carts_again");
+    assert!(denial_message.contains("read:carts_again"), "{denial_message}");
     let (succeeded, output_text) = run(&format!("{export_key}\nkinfold restore all.backup --keys"));
     assert!(succeeded, "{output_text}");
     let (succeeded, output_text) = run(&format!("{export_key}\n{cleanup_step}"));

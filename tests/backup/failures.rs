@@ -32,7 +32,8 @@ fn populated_cluster() -> (Cluster, BackupFixture) {
 fn killed_backup_resumes_and_never_leaves_incomplete_file() {
     let (cluster, fixture) = populated_cluster();
     let partial_file = fixture.dir.path().join("all.backup.partial");
-    // Once the partial file is non-empty, the backup process holds its lock.
+    // Detect that the backup has started: once the partial file is non-empty, the backup process
+    // holds the lock on that file.
     let has_started_writing =
         || fs::metadata(&partial_file).is_ok_and(|metadata| metadata.len() > 0);
     // Pause two primaries, so that the backup blocks and can be killed midway.
@@ -57,7 +58,7 @@ fn killed_backup_resumes_and_never_leaves_incomplete_file() {
 
     // Killing an incremental backup must leave the existing file unchanged.
     cluster.client(0).put(&item_url("profiles", "p0"), "changed").assert_status(204);
-    let before = fs::read(fixture.backup_path()).expect("a file");
+    let original_bytes = fs::read(fixture.backup_path()).expect("a file");
     pause_peers();
     let mut child = fixture.spawn(&["backup", "all.backup"]);
     wait_until("the backup has started", has_started_writing);
@@ -67,7 +68,7 @@ fn killed_backup_resumes_and_never_leaves_incomplete_file() {
     assert!(cluster.wait_healthy());
     assert_eq!(
         fs::read(fixture.backup_path()).expect("a file"),
-        before,
+        original_bytes,
         "the backup file must be unchanged"
     );
     let report = fixture.run(&["backup", "all.backup"], 0);
@@ -114,7 +115,8 @@ fn unusable_partial_file_does_not_block_next_backup() {
     for leftover in [&b"zeros, as a crash leaves them, or something else"[..], &valid_backup] {
         fs::write(&partial_file, leftover).expect("written");
         if let Ok(leftover) = Connection::open(&partial_file) {
-            // This fails for the first file, which is not a database.
+            // Mark the file as having a future format version. Ignore the error for the test file
+            // that is not a database.
             let _ = leftover.execute_batch("PRAGMA user_version = 99");
         }
         fixture.run(&["backup", "all.backup"], 0);
@@ -152,16 +154,16 @@ fn clock_jump_does_not_prune_earlier_backups() {
         std::mem::replace(&mut fixture.endpoints, future_date_proxy.start(&cluster));
     fixture.run(&["backup", "all.backup"], 0);
     fixture.endpoints = direct_endpoints;
-    let newest = "SELECT max(finished_at) FROM backups";
-    assert!(query(&fixture.backup_path(), newest)[0].starts_with("2100-01-01"));
-    let verify = ["backup", "verify", "all.backup", "--max-age", "26h"];
-    fixture.assert_fails(&verify, 1, "in the future");
-    let restore = ["restore", "all.backup", "--table", "raw", "--as", "then"];
-    fixture.run(&[&restore[..], &["--at", &first_backup_time]].concat(), 0);
+    let latest_backup_sql = "SELECT max(finished_at) FROM backups";
+    assert!(query(&fixture.backup_path(), latest_backup_sql)[0].starts_with("2100-01-01"));
+    let verify_args = ["backup", "verify", "all.backup", "--max-age", "26h"];
+    fixture.assert_fails(&verify_args, 1, "in the future");
+    let restore_args = ["restore", "all.backup", "--table", "raw", "--as", "then"];
+    fixture.run(&[&restore_args[..], &["--at", &first_backup_time]].concat(), 0);
     assert_eq!(cluster.client(0).get(&item_url("then", "k")).text(), "good");
     // The next backup has a correct timestamp again.
     fixture.run(&["backup", "all.backup"], 0);
-    fixture.run(&verify, 0);
+    fixture.run(&verify_args, 0);
 }
 
 #[test]
@@ -172,7 +174,7 @@ fn killed_restore_leaves_table_unavailable_and_can_resume() {
         query(&fixture.backup_path(), "SELECT finished_at FROM backups").remove(0);
     let table = "/v1/tables/profiles?confirm=profiles";
     cluster.client(0).delete(table).assert_status(204);
-    let restore = [
+    let restore_args = [
         "restore",
         "all.backup",
         "--table",
@@ -182,20 +184,20 @@ fn killed_restore_leaves_table_unavailable_and_can_resume() {
         "--at",
         &first_backup_time,
     ];
-    fixture.kill_at_request("PUT /v1/tables/profiles/copies", &cluster, &restore);
+    fixture.kill_at_request("PUT /v1/tables/profiles/copies", &cluster, &restore_args);
     // A partially restored table rejects reads and writes.
     let path = item_url("profiles", "p0");
     cluster.client(0).get(&path).assert_status(503);
     cluster.client(0).put(&path, "x").assert_status(503);
-    // A backup skips the partially restored table, keeps its earlier items, and does not block
-    // resuming the restore.
+    // A backup skips the partially restored table and keeps that table's items from the previous
+    // backup. The restore can still be resumed afterwards.
     cluster.client(0).put(&item_url("raw", "new"), "x").assert_status(204);
     // `restore --all` fails, because the table belongs to a different, unfinished restore.
-    let all = ["restore", "all.backup", "--all", "--at", &first_backup_time];
-    fixture.assert_fails(&all, 1, "profiles is being restored");
+    let restore_all_args = ["restore", "all.backup", "--all", "--at", &first_backup_time];
+    fixture.assert_fails(&restore_all_args, 1, "profiles is being restored");
     let report = fixture.run(&["backup", "all.backup"], 0);
     assert_eq!((&report["missing"], &report["items"]), (&json!([]), &json!(ITEM_COUNT + 1)));
-    fixture.run(&restore, 0);
+    fixture.run(&restore_args, 0);
     assert_eq!(table_contents(&cluster, "profiles").len(), 2 * ITEM_COUNT);
 }
 
@@ -250,9 +252,9 @@ fn corrupt_backup_items_are_reported_and_not_restored() {
     let restore = ["restore", "all.backup", "--table", "profiles", "--as", "back"];
     fixture.assert_fails(&restore, 1, "profiles/p7");
     cluster.client(0).get("/v1/tables/back").assert_status(404);
-    let restored = fixture.run(&[&restore[..], &["--skip-damaged"]].concat(), 0);
-    assert_eq!(restored["damaged"][0]["name"], "profiles/p7");
-    assert_eq!(restored["tables"][0]["items"], json!(ITEM_COUNT - 1));
+    let restore_report = fixture.run(&[&restore[..], &["--skip-damaged"]].concat(), 0);
+    assert_eq!(restore_report["damaged"][0]["name"], "profiles/p7");
+    assert_eq!(restore_report["tables"][0]["items"], json!(ITEM_COUNT - 1));
 
     // A full backup replaces the corrupt item from the cluster; an incremental one does not.
     fixture.run(&["backup", "all.backup"], 0);
@@ -268,11 +270,12 @@ fn corrupt_backup_items_are_reported_and_not_restored() {
              NULL, NULL, NULL, NULL, backup, 999999 FROM items LIMIT 1",
     ] {
         fs::write(fixture.backup_path(), &intact_backup).expect("written");
-        let changed = fixture.open_backup().execute(corruption, []).expect(corruption);
-        assert!(changed > 0, "{corruption}");
+        let changed_rows = fixture.open_backup().execute(corruption, []).expect(corruption);
+        assert!(changed_rows > 0, "{corruption}");
         fixture.assert_fails(&["backup", "verify", "all.backup"], 1, "damaged");
     }
-    // A restore detects an item whose rows are missing but whose key is still recorded.
+    // A restore must report an item whose key is listed in the backup file but whose data rows are
+    // missing.
     fs::write(fixture.backup_path(), &intact_backup).expect("written");
     let delete_sql =
         "DELETE FROM stored WHERE id = (SELECT id FROM items WHERE partition_key = 'p7');
@@ -280,17 +283,17 @@ fn corrupt_backup_items_are_reported_and_not_restored() {
     fixture.open_backup().execute_batch(delete_sql).expect("changed");
     fixture.assert_fails(&restore, 1, "profiles/p7");
 
-    // A full backup discards a corrupt version instead of retaining it as history.
+    // A full backup discards the corrupt copy of an item instead of retaining that copy as history.
     fs::write(fixture.backup_path(), &intact_backup).expect("written");
     fixture.run(&["backup", "all.backup", "--keep", "1d"], 0);
-    let change = "UPDATE items SET value = 'worse' WHERE partition_key = 'p7'";
-    fixture.open_backup().execute(change, []).expect("changed");
+    let corrupt_item_sql = "UPDATE items SET value = 'worse' WHERE partition_key = 'p7'";
+    fixture.open_backup().execute(corrupt_item_sql, []).expect("changed");
     fixture.run(&["backup", "all.backup", "--full"], 0);
     fixture.run(&["backup", "verify", "all.backup"], 0);
 
     fs::write(fixture.backup_path(), &intact_backup).expect("written");
-    let module = "UPDATE modules SET module = zeroblob(length(module))";
-    fixture.open_backup().execute(module, []).expect("changed");
+    let corrupt_module_sql = "UPDATE modules SET module = zeroblob(length(module))";
+    fixture.open_backup().execute(corrupt_module_sql, []).expect("changed");
     let restore_args = ["restore", "all.backup", "--table", "profiles", "--as", "again"];
     fixture.assert_fails(&restore_args, 1, "module");
     cluster.client(0).get("/v1/tables/again").assert_status(404);
@@ -343,7 +346,7 @@ fn backup_never_overwrites_unrelated_files() {
 fn full_disk_leaves_existing_backup_intact() {
     let (cluster, fixture) = populated_cluster();
     fixture.run(&["backup", "all.backup"], 0);
-    let before = fs::read(fixture.backup_path()).expect("a file");
+    let original_bytes = fs::read(fixture.backup_path()).expect("a file");
     for number in 0..ITEM_COUNT {
         let path = item_url("profiles", format!("new{number}"));
         cluster.client(0).put(&path, vec![b'b'; 2_000]).assert_status(204);
@@ -359,7 +362,7 @@ fn full_disk_leaves_existing_backup_intact() {
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert_eq!(
         fs::read(fixture.backup_path()).expect("a file"),
-        before,
+        original_bytes,
         "the backup file must be unchanged"
     );
     let report = fixture.run(&["backup", "all.backup"], 0);

@@ -130,7 +130,8 @@ fn table_contents(cluster: &Cluster, table: &str) -> BTreeMap<String, Value> {
     let mut items = BTreeMap::new();
     for siblings in [false, true] {
         let query = format!("limit=1000&siblings={siblings}&r=all");
-        // Pages also have a time limit, so a slow machine may need several.
+        // Follow the scan's cursors: pages also have a time limit, so a slow machine may need
+        // several pages.
         for mut item in scan_all(cluster, table, &query) {
             let fields = item.as_object_mut().expect("an item");
             fields.remove("context");

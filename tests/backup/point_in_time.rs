@@ -23,10 +23,11 @@ history = "1d"
 reconciler = "counter"
 "#;
 
-/// Returns a timestamp after all acknowledged writes and before all future ones.
+/// Returns a timestamp after all acknowledged writes and before all future writes.
 ///
-/// A node derives the cluster time from its peers' messages, so it lags by their latency. Reading
-/// every account forces each leader to exchange fresh messages with a peer.
+/// A node estimates cluster time from its peers' messages, so the estimate lags by the message
+/// latency. Reading every account makes each Raft leader contact a peer, which refreshes the
+/// estimate.
 fn restore_point(node: &HttpClient) -> String {
     let read_all = || {
         for (bank, account) in accounts() {
@@ -95,11 +96,11 @@ fn point_in_time_restore_preserves_total_balance() {
     for (index, timestamp) in restore_points.iter().enumerate() {
         let accounts = BANK_TABLES.map(|bank| {
             let name = format!("{bank}{index}");
-            let restored = fixture.run(
+            let restore_report = fixture.run(
                 &["restore", "all.backup", "--table", bank, "--as", &name, "--at", timestamp],
                 0,
             );
-            assert_eq!(restored["tables"][0]["items"], 6, "{restored}");
+            assert_eq!(restore_report["tables"][0]["items"], 6, "{restore_report}");
             let balance = |account: u64| {
                 node.get(&item_url(&name, account.to_string()))
                     .assert_status(200)

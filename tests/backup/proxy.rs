@@ -90,7 +90,8 @@ impl TestProxy {
             let _ = client_writer.shutdown(Shutdown::Write);
         });
         let mut buffer = vec![0; 1 << 16];
-        // Clients do not pipeline, so every request starts at the beginning of a read.
+        // Treat each read as the possible start of a request, which is valid because clients do not
+        // pipeline.
         while let Ok(length @ 1..) = client.read(&mut buffer) {
             if let Some(response) = (self.intercept)(&buffer[..length]) {
                 // Ignore errors: the client may have disconnected.

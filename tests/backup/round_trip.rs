@@ -66,19 +66,20 @@ fn full_restore_into_smaller_cluster() {
 
     // The backup is a plain SQLite database that can be queried directly.
     let query_text = |sql: &str| query(&file, sql).join("\n");
-    let value = "SELECT value FROM items WHERE partition_key = 'alice' AND table_name = ";
+    let value_sql = "SELECT value FROM items WHERE partition_key = 'alice' AND table_name = ";
     assert_eq!(
-        query_text(&format!("{value} 'profiles'")),
+        query_text(&format!("{value_sql} 'profiles'")),
         "{\"n\": 1.50,\n \"pi\": 3.14159265358979323846}"
     );
-    assert_eq!(query_text(&format!("{value} 'carts'")), r#"{"apple":2,"pear":1}"#);
+    assert_eq!(query_text(&format!("{value_sql} 'carts'")), r#"{"apple":2,"pear":1}"#);
     assert_eq!(query_text("SELECT count(*) FROM json_items WHERE value ->> 'fig' = 1"), "1");
-    let conflict = "SELECT json_array_length(conflict), siblings, value FROM items
+    let conflict_sql = "SELECT json_array_length(conflict), siblings, value FROM items
                     WHERE partition_key = 'conflict'";
-    assert_eq!(query_text(conflict), "2|2|");
-    let bytes = "SELECT partition_key, partition_key_bytes, value, value_bytes, content_type
+    assert_eq!(query_text(conflict_sql), "2|2|");
+    let binary_columns_sql =
+        "SELECT partition_key, partition_key_bytes, value, value_bytes, content_type
                  FROM items WHERE partition_key_bytes IS NOT NULL";
-    assert_eq!(query_text(bytes), "|[ff, 00, 01]||[00, ff]|image/png");
+    assert_eq!(query_text(binary_columns_sql), "|[ff, 00, 01]||[00, ff]|image/png");
     assert_eq!(query_text("PRAGMA journal_mode"), "delete");
     let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&file).expect("a file"));
     assert_eq!(mode & 0o777, 0o600, "the backup must be private to its owner");
@@ -90,16 +91,16 @@ fn full_restore_into_smaller_cluster() {
     let dry_run = target_fixture.run(&["restore", "all.backup", "--all", "--dry-run"], 0);
     let table_list = target.client(0).get("/v1/tables").json_body();
     assert_eq!(table_list["tables"], json!([]), "a dry run creates no tables");
-    let restored = target_fixture.run(&["restore", "all.backup", "--all"], 0);
-    assert_eq!(dry_run["tables"], restored["tables"]);
+    let restore_report = target_fixture.run(&["restore", "all.backup", "--all"], 0);
+    assert_eq!(dry_run["tables"], restore_report["tables"]);
     // Causal contexts from the original table are invalid for the restored table, despite the same
     // name.
     let delete = Request::delete(item_url("profiles", "alice"));
-    let rejected = target.client(0).send(with_header(delete, "kinfold-context", &old_context));
-    assert_eq!(rejected.assert_status(400).problem().code, "invalid_context");
-    assert_eq!(restored["tables"].as_array().map(Vec::len), Some(TABLE_NAMES.len()));
+    let rejection = target.client(0).send(with_header(delete, "kinfold-context", &old_context));
+    assert_eq!(rejection.assert_status(400).problem().code, "invalid_context");
+    assert_eq!(restore_report["tables"].as_array().map(Vec::len), Some(TABLE_NAMES.len()));
     // The replication factor is reduced to the cluster size, so that reads can reach a quorum.
-    assert_eq!(restored["tables"][0]["n"], 1);
+    assert_eq!(restore_report["tables"][0]["n"], 1);
     for table in TABLE_NAMES {
         assert_eq!(table_contents(&target, table), table_contents(&cluster, table), "{table}");
     }
@@ -162,17 +163,20 @@ fn check_incremental_backups(tables: &str) {
         cluster.client(0).delete(&item_url("profiles", format!("p{number}"))).assert_status(204);
     }
     put(200, "new");
-    let second = fixture.run(&["backup", "all.backup"], 0);
+    let second_report = fixture.run(&["backup", "all.backup"], 0);
     assert_eq!(
-        (&second["changed"], &second["gone"], &second["items"]),
+        (&second_report["changed"], &second_report["gone"], &second_report["items"]),
         (&json!(6), &json!(3), &json!(198)),
     );
     // A table with a change feed is backed up without comparing checksums.
     let checksums = query(&fixture.backup_path(), "SELECT value FROM notes WHERE name = 'sums_of'");
-    let is_compared = checksums[0].contains("profiles");
-    assert_eq!(is_compared, !tables.contains("changes = "), "{checksums:?}");
-    let third = fixture.run(&["backup", "all.backup", "--full"], 0);
-    assert_eq!((&third["changed"], &third["gone"]), (&json!(0), &json!(0)));
+    let has_checksums = checksums[0].contains("profiles");
+    assert_eq!(has_checksums, !tables.contains("changes = "), "{checksums:?}");
+    let full_backup_report = fixture.run(&["backup", "all.backup", "--full"], 0);
+    assert_eq!(
+        (&full_backup_report["changed"], &full_backup_report["gone"]),
+        (&json!(0), &json!(0))
+    );
     let verification = fixture.run(&["backup", "verify", "all.backup"], 0);
     assert_eq!(
         (&verification["backups"], &verification["earlier_items"]),
@@ -204,14 +208,14 @@ fn check_incremental_backups(tables: &str) {
     // A dropped table stays in the backup until it is removed with `--forget`.
     cluster.client(0).delete("/v1/tables/profiles?confirm=profiles").assert_status(204);
     cluster.client(0).delete("/v1/tables/then?confirm=then").assert_status(204);
-    let missing = fixture.run(&["backup", "all.backup"], 0);
-    assert_eq!(missing["missing"], json!(["profiles"]));
+    let report_after_drop = fixture.run(&["backup", "all.backup"], 0);
+    assert_eq!(report_after_drop["missing"], json!(["profiles"]));
     let target = Cluster::start(1, ClusterConfig::default());
     let target_fixture = BackupFixture::new(&target);
     let file = fixture.backup_path();
-    let all = ["restore", file.to_str().expect("a path"), "--all"];
-    let restored = target_fixture.run(&all, 0);
-    assert_eq!(restored["gone"], json!(["profiles"]));
+    let restore_all_args = ["restore", file.to_str().expect("a path"), "--all"];
+    let restore_report = target_fixture.run(&restore_all_args, 0);
+    assert_eq!(restore_report["gone"], json!(["profiles"]));
     target.client(0).get("/v1/tables/profiles").assert_status(404);
     fixture.run(&["restore", "all.backup", "--table", "profiles", "--as", "profiles"], 0);
     assert_eq!(table_contents(&cluster, "profiles").len(), 2 * 198);
@@ -284,18 +288,22 @@ fn backup_under_concurrent_writes_captures_state_during_run() {
             });
         }
         wait_until("some increments have completed", || increments.load(Ordering::Relaxed) > 20);
-        let before = increments.load(Ordering::Relaxed);
+        let min_count = increments.load(Ordering::Relaxed);
         fixture.run(&["backup", "all.backup"], 0);
-        // Each thread may have one increment that is stored but not yet counted.
-        let after = increments.load(Ordering::Relaxed) + 3;
+        // Add 3 to the upper bound: each of the three writer threads may have one increment that is
+        // stored but not yet counted.
+        let max_count = increments.load(Ordering::Relaxed) + 3;
         stop.store(true, Ordering::Relaxed);
-        let backed_up = query(&fixture.backup_path(), "SELECT value FROM items").remove(0);
-        let backed_up: u64 = backed_up.parse().expect("a number");
-        assert!((before..=after).contains(&backed_up), "{before} <= {backed_up} <= {after}");
+        let backed_up_count = query(&fixture.backup_path(), "SELECT value FROM items").remove(0);
+        let backed_up_count: u64 = backed_up_count.parse().expect("a number");
+        assert!(
+            (min_count..=max_count).contains(&backed_up_count),
+            "{min_count} <= {backed_up_count} <= {max_count}"
+        );
         fixture.run(&["restore", "all.backup", "--table", "counters", "--as", "back"], 0);
         let next =
             cluster.client(1).apply_operation(&item_url("back", "visits"), json!({"add": 1}));
-        assert_eq!(next, json!(backed_up + 1));
+        assert_eq!(next, json!(backed_up_count + 1));
     });
 }
 
@@ -309,7 +317,7 @@ fn deleted_item_is_restored_without_conflict() {
     for _ in 0..2 {
         cluster.client(1).delete(&path).assert_status(204);
         fixture.run(&["restore", "all.backup", "--all"], 0);
-        // The restored value must not have its own tombstone as a sibling.
+        // The restored value must not conflict with the tombstone of the earlier delete.
         assert_eq!(cluster.client(2).get(&path).assert_status(200).text(), "value");
     }
 }

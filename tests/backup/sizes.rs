@@ -17,9 +17,9 @@ fn item_larger_than_restore_batch_is_restored() {
         ClusterConfig::from_toml("[tables.notes]\nn = 1\n[tables.other]\nn = 1\n"),
     );
     let fixture = BackupFixture::new(&cluster);
-    let large = item_url("notes", "large");
+    let large_item_url = item_url("notes", "large");
     for fill_byte in (b'a'..).take(SIBLING_COUNT) {
-        cluster.client(0).put(&large, vec![fill_byte; SIBLING_BYTES]).assert_status(204);
+        cluster.client(0).put(&large_item_url, vec![fill_byte; SIBLING_BYTES]).assert_status(204);
     }
     // Add small items that sort before and after the large one.
     for key in ["a", "b", "z"] {
@@ -30,9 +30,9 @@ fn item_larger_than_restore_batch_is_restored() {
     fixture.run(&["backup", "verify", "all.backup"], 0);
     let target = Cluster::start(1, ClusterConfig::default());
     let target_fixture = BackupFixture { endpoints: target.seeds().join(","), ..fixture };
-    let restored = target_fixture.run(&["restore", "all.backup", "--all"], 0);
-    assert_eq!(restored["failed"], json!([]));
-    assert_eq!(target.client(0).siblings(&large).len(), SIBLING_COUNT);
+    let restore_report = target_fixture.run(&["restore", "all.backup", "--all"], 0);
+    assert_eq!(restore_report["failed"], json!([]));
+    assert_eq!(target.client(0).siblings(&large_item_url).len(), SIBLING_COUNT);
     assert_eq!(table_contents(&target, "other"), table_contents(&cluster, "other"));
 }
 
@@ -51,8 +51,8 @@ fn rejected_item_is_reported_and_rest_is_restored() {
     fixture.run(&["backup", "all.backup"], 0);
     // Restore through a proxy with a body size limit, as most have by default. Exactly one item
     // exceeds the limit.
-    let large = item_url("notes", "large");
-    cluster.client(0).put(&large, vec![b'a'; 10_000]).assert_status(204);
+    let large_item_url = item_url("notes", "large");
+    cluster.client(0).put(&large_item_url, vec![b'a'; 10_000]).assert_status(204);
     fixture.run(&["backup", "all.backup"], 0);
     for table in ["notes", "other"] {
         let path = format!("/v1/tables/{table}?confirm={table}");
@@ -64,9 +64,9 @@ fn rejected_item_is_reported_and_rest_is_restored() {
         }),
         ..TestProxy::default()
     };
-    let proxied = BackupFixture { endpoints: proxy.start(&cluster), ..fixture };
+    let proxied_fixture = BackupFixture { endpoints: proxy.start(&cluster), ..fixture };
     let output =
-        proxied.command(&["restore", "all.backup", "--all"]).output().expect("run command");
+        proxied_fixture.command(&["restore", "all.backup", "--all"]).output().expect("run command");
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("a report");
     assert_eq!(report["refused"][0]["name"], "notes/large", "{report}");
@@ -74,7 +74,7 @@ fn rejected_item_is_reported_and_rest_is_restored() {
     for path in [item_url("notes", "n7"), item_url("other", "k")] {
         assert_eq!(cluster.client(0).get(&path).assert_status(200).text(), "small");
     }
-    cluster.client(0).get(&large).assert_status(404);
+    cluster.client(0).get(&large_item_url).assert_status(404);
 }
 
 #[test]

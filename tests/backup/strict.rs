@@ -38,7 +38,7 @@ fn restore_preserves_strict_item_versions() {
     let counter_response = add("numbers");
     let first_report = fixture.run(&["backup", "all.backup"], 0);
     assert_eq!(first_report["items"], 61, "{first_report}");
-    let changed = node.put(&item_url("locks", "k7"), "second").assert_status(204);
+    let update_response = node.put(&item_url("locks", "k7"), "second").assert_status(204);
     node.delete(&item_url("locks", "k8")).assert_status(204);
     let second_report = fixture.run(&["backup", "all.backup"], 0);
     assert_eq!(
@@ -52,31 +52,35 @@ fn restore_preserves_strict_item_versions() {
         fixture.run(&["restore", "all.backup", "--table", from, "--as", to], 0);
     };
     restore("locks", "again");
-    let restored = node.get(&item_url("again", "k7")).assert_status(200);
-    assert_eq!((restored.text(), version(&restored)), ("second".to_owned(), version(&changed)));
+    let restored_item = node.get(&item_url("again", "k7")).assert_status(200);
+    assert_eq!(
+        (restored_item.text(), version(&restored_item)),
+        ("second".to_owned(), version(&update_response))
+    );
     node.get(&item_url("again", "k8")).assert_error(404, "not_found");
     assert!(
         version(&node.put(&item_url("again", "k7"), "third").assert_status(204))
-            > version(&restored)
+            > version(&restored_item)
     );
     restore("numbers", "sums");
     let sum = node.get(&item_url("sums", "n")).assert_status(200);
     assert_eq!((sum.text(), version(&sum)), ("7".to_owned(), version(&counter_response)));
     assert_eq!(add("sums").text(), "14");
 
-    // When restoring under a previously used table name, versions continue above the old ones.
+    // After a restore under a previously used table name, item versions are higher than any in the
+    // dropped table.
     let last_write = node.put(&item_url("locks", "k7"), "lost").assert_status(204);
     node.delete("/v1/tables/locks?confirm=locks").assert_status(204);
     restore("locks", "locks");
-    let recreated = node.get(&item_url("locks", "k7")).assert_status(200);
-    assert_eq!(recreated.text(), "second");
-    assert!(version(&recreated) > version(&last_write));
-    // Restoring into a live table is a normal write, so it also increases the version.
+    let recreated_item = node.get(&item_url("locks", "k7")).assert_status(200);
+    assert_eq!(recreated_item.text(), "second");
+    assert!(version(&recreated_item) > version(&last_write));
+    // Restoring an item into a live table is a normal write, which increases the item's version.
     node.put(&item_url("locks", "k7"), "wrong").assert_status(204);
     let restore_args =
         ["restore", "all.backup", "--table", "locks", "--key", "k7", "--into", "locks"];
     fixture.run(&restore_args, 0);
-    let repaired = node.get(&item_url("locks", "k7")).assert_status(200);
-    assert_eq!(repaired.text(), "second");
-    assert!(version(&repaired) > version(&recreated));
+    let repaired_item = node.get(&item_url("locks", "k7")).assert_status(200);
+    assert_eq!(repaired_item.text(), "second");
+    assert!(version(&repaired_item) > version(&recreated_item));
 }

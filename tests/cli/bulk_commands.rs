@@ -49,9 +49,10 @@ fn batch_writes_are_returned_by_list() {
         .assert_exit_code(0)
         .text();
     assert_eq!(full_listing.lines().count(), 1_200);
-    let limited = run_cli(&cluster, 0, &["list", "sorted", "lists", "--all", "--limit", "1001"]);
+    let limited_listing =
+        run_cli(&cluster, 0, &["list", "sorted", "lists", "--all", "--limit", "1001"]);
     // The output has one header line per 1,000 rows.
-    assert_eq!(limited.assert_exit_code(0).text().lines().count(), 1_003);
+    assert_eq!(limited_listing.assert_exit_code(0).text().lines().count(), 1_003);
     run_cli(&cluster, 0, &["list", "sorted", "--prefix", "a"]).assert_exit_code(2);
     run_cli(&cluster, 0, &["list", "none"])
         .assert_exit_code(3)

@@ -91,7 +91,7 @@ fn item_to_json(item: &Item, expected: &Value) -> Value {
     }
 }
 
-fn with_entry(versions: Vec<Vec<String>>, entry: &str) -> Vec<String> {
+fn union_with_entry(versions: Vec<Vec<String>>, entry: &str) -> Vec<String> {
     let mut entries: Vec<String> = versions.into_iter().flatten().collect();
     entries.push(entry.to_owned());
     entries.sort();
@@ -105,11 +105,13 @@ struct ConformanceRunner<'c> {
     cluster: &'c Cluster,
     /// The change feed cursor for each table.
     cursors: BTreeMap<String, String>,
-    /// Contexts saved by earlier steps, keyed by name.
+    /// Item contexts (including ETag and item version) that earlier conformance steps saved, keyed
+    /// by name.
     saved_contexts: RefCell<BTreeMap<String, Context>>,
 }
 
-/// Returns a step's expectation without its ETag and version checks (`is` and `after`).
+/// Returns a conformance step's expected result without the `is` and `after` fields, which compare
+/// ETags and item versions.
 fn without_version(expected: &Value) -> Value {
     let mut expected = expected.clone();
     if let Some(fields) = expected.as_object_mut() {
@@ -123,8 +125,9 @@ impl ConformanceRunner<'_> {
         self.saved_contexts.borrow()[name.as_str().expect("a name")].clone()
     }
 
-    /// Saves the context if the step has a `keep` name, and checks its ETag and version against
-    /// `is` and `after`.
+    /// Saves the item's context under the step's `keep` name, if any. Then checks that the ETag and
+    /// item version equal those saved under the name in `is`, or follow those saved under the name
+    /// in `after`.
     fn save_and_check_version(&self, args: &Value, expected: &Value, actual: &Context) {
         if let Some(name) = args["keep"].as_str() {
             self.saved_contexts.borrow_mut().insert(name.to_owned(), actual.clone());
@@ -210,7 +213,7 @@ impl ConformanceRunner<'_> {
                     Some(call_index) => format!("{}{call_index}", text(&args["add"])),
                     None => text(&args["add"]),
                 };
-                let change = |versions| with_entry(versions, &entry);
+                let change = |versions| union_with_entry(versions, &entry);
                 json!({"json": table.update(parse_key(args), change).await?})
             }
             "operate" => {
@@ -329,7 +332,8 @@ impl ConformanceRunner<'_> {
             "resume" => return self.node(args).resume(),
             "start" => {
                 let node = self.node(args);
-                // `wait_ready` calls `block_on`, which is not allowed directly in an async task.
+                // Start the node inside `block_in_place`: `wait_ready` calls `block_on`, which is
+                // not allowed directly in an async task.
                 return tokio::task::block_in_place(|| {
                     node.start();
                     node.wait_ready();
@@ -349,11 +353,11 @@ impl ConformanceRunner<'_> {
                             (Err(ClientError::Refused(problem)), code) => *code == problem.code,
                             _ => false,
                         };
-                    let failed = calls.iter().filter(is_expected_failure).count();
-                    let succeeded = calls.iter().filter(|result| result.is_ok()).count();
-                    assert_eq!(failed + succeeded, calls.len(), "{step}: {calls:?}");
+                    let failure_count = calls.iter().filter(is_expected_failure).count();
+                    let success_count = calls.iter().filter(|result| result.is_ok()).count();
+                    assert_eq!(failure_count + success_count, calls.len(), "{step}: {calls:?}");
                     let expected = step["done"].as_u64().unwrap_or(times);
-                    assert_eq!(succeeded as u64, expected, "{step}");
+                    assert_eq!(success_count as u64, expected, "{step}");
                     return;
                 }
             },
@@ -507,7 +511,7 @@ fn shop_example_survives_node_restart() {
 #[test]
 fn client_routes_requests_directly_to_primaries() {
     let cluster = Cluster::start(5, ClusterConfig::from_toml("[tables.raw]\n"));
-    let forwarded = || -> f64 {
+    let forwarded_request_count = || -> f64 {
         let forwarded_by = |node: &Node| -> f64 {
             let text = String::from_utf8(node.http().get("/metrics").body.to_vec()).expect("text");
             let mut lines = text.lines();
@@ -529,8 +533,8 @@ fn client_routes_requests_directly_to_primaries() {
     // Two of the five nodes are not primaries for a given item, so some requests are forwarded
     // until the client has learned the ring.
     wait_until("the client knows the ring", || {
-        let before = forwarded();
+        let before = forwarded_request_count();
         send_requests();
-        forwarded() == before
+        forwarded_request_count() == before
     });
 }

@@ -24,7 +24,7 @@ fn run_offline(arguments: &[&str]) -> CommandOutput {
 
 /// Returns launch options without a controlling terminal. With a terminal, SIGHUP would shut the
 /// node down.
-fn detached() -> LaunchOptions {
+fn detached_launch_options() -> LaunchOptions {
     LaunchOptions { wrapper: vec!["setsid".to_owned()], ..LaunchOptions::default() }
 }
 
@@ -32,7 +32,7 @@ fn detached() -> LaunchOptions {
 fn sighup_reloads_config() {
     let cluster = Cluster::prepare(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
     let node = &cluster.nodes[0];
-    node.set_launch(detached());
+    node.set_launch(detached_launch_options());
     node.start();
     node.wait_ready();
     let file = cluster.dir().join(&node.name).join("node.toml");
@@ -116,15 +116,15 @@ fn drained_node_fails_readiness_but_serves_requests() {
     assert!(stdout.contains("is draining and still serves"), "{stdout}");
     let reason = node.readiness_error().expect("a drained node is not ready");
     assert!(reason.contains("cluster drain --end"), "{reason}");
-    let written = node.http().put(&item_url("raw", "late"), "v").assert_status(204);
-    assert_eq!(written.header("connection"), Some("close"));
+    let put_response = node.http().put(&item_url("raw", "late"), "v").assert_status(204);
+    assert_eq!(put_response.header("connection"), Some("close"));
     run_cli(&cluster, 0, &["cluster", "drain", "--end"]).assert_exit_code(0);
     assert_eq!(node.readiness_error(), None);
     let read = node.http().get(&item_url("raw", "late")).assert_status(200);
     assert_eq!(read.header("connection"), None);
     let two_endpoints = format!("{0},{0}", node.endpoint());
-    let rejected = cli_command(&two_endpoints, &["cluster", "drain"]).output();
-    CommandOutput::from(rejected.expect("run command"))
+    let error_output = cli_command(&two_endpoints, &["cluster", "drain"]).output();
+    CommandOutput::from(error_output.expect("run command"))
         .assert_exit_code(2)
         .assert_stderr_contains("--endpoint");
 }
@@ -148,7 +148,7 @@ fn config_check_and_show_work_offline() {
     assert_eq!(find_setting("tables.t.n").expect("the entry exists")["value"], json!(1));
     fs::write(&file, "[node]\nname = \"a\"\n[access]\nmode = \"warn\"\nsecret_file = \"/none\"\n")
         .expect("written");
-    let rejected = run_offline(&["config", "check", path]).assert_exit_code(2);
-    let stderr = rejected.stderr;
+    let error_output = run_offline(&["config", "check", path]).assert_exit_code(2);
+    let stderr = error_output.stderr;
     assert_eq!(stderr.matches("No such file").count(), 1, "{stderr}");
 }

@@ -65,20 +65,20 @@ fn strict_table_writes_honor_if_match_and_if_absent() {
         args.extend(extra_args);
         run_cli(&cluster, node, &args)
     };
-    let created = put(0, &["--if-absent", "--json"]).assert_exit_code(0).json();
+    let create_output = put(0, &["--if-absent", "--json"]).assert_exit_code(0).json();
     put(1, &["--if-absent"]).assert_exit_code(4).assert_stderr_contains("precondition_failed");
     let output =
         run_cli(&cluster, 2, &["get", "locks", "job", "--json"]).assert_exit_code(0).json();
     for name in ["etag", "version"] {
-        assert_eq!(output[name], created[name], "{name}");
+        assert_eq!(output[name], create_output[name], "{name}");
         assert!(!output[name].is_null(), "{name}");
     }
-    let etag = created["etag"].as_str().expect("an ETag");
-    let renewed = put(0, &["--if-match", etag, "--json"]).assert_exit_code(0).json();
-    assert!(renewed["version"].as_u64() > created["version"].as_u64());
+    let etag = create_output["etag"].as_str().expect("an ETag");
+    let update_output = put(0, &["--if-match", etag, "--json"]).assert_exit_code(0).json();
+    assert!(update_output["version"].as_u64() > create_output["version"].as_u64());
     let delete = |etag| run_cli(&cluster, 1, &["delete", "locks", "job", "--if-match", etag]);
     delete(etag).assert_exit_code(4).assert_stderr_contains("precondition_failed");
     // An unquoted ETag is accepted, because shells strip the quotes.
-    delete(renewed["etag"].as_str().expect("an ETag").trim_matches('"')).assert_exit_code(0);
+    delete(update_output["etag"].as_str().expect("an ETag").trim_matches('"')).assert_exit_code(0);
     run_cli(&cluster, 0, &["get", "locks", "job"]).assert_exit_code(3);
 }

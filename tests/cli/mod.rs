@@ -239,19 +239,20 @@ fn table_commands_create_show_update_and_delete() {
 fn modules_are_checked_pushed_and_listed() {
     let cluster = shared_cluster();
     let misbehave = prebuilt_module_path("test/misbehave.wasm");
-    let rejected = run_cli(&cluster, 0, &["reconciler", "push", &misbehave]).assert_exit_code(1);
-    assert!(!rejected.stdout.is_empty(), "the counterexample is shown");
-    rejected
+    let rejected_push =
+        run_cli(&cluster, 0, &["reconciler", "push", &misbehave]).assert_exit_code(1);
+    assert!(!rejected_push.stdout.is_empty(), "the counterexample is shown");
+    rejected_push
         .assert_stderr_contains("misbehave is not lawful")
         .assert_stderr_contains("--accept-unlawful");
     run_cli(&cluster, 0, &["reconciler", "push", &misbehave, "--accept-unlawful"])
         .assert_exit_code(0);
-    let pushed = run_cli(
+    let push_output = run_cli(
         &cluster,
         0,
         &["reconciler", "push", &prebuilt_module_path("lww.wasm"), "--name", "mine", "--json"],
     );
-    assert_eq!(pushed.assert_exit_code(0).json()["name"], "mine");
+    assert_eq!(push_output.assert_exit_code(0).json()["name"], "mine");
     run_cli(&cluster, 0, &["reconciler", "push", &prebuilt_module_path("test/imports.wasm")])
         .assert_exit_code(1)
         .assert_stderr_contains("bad:clock/wall");
@@ -266,8 +267,9 @@ fn modules_are_checked_pushed_and_listed() {
     assert_eq!(list["reconcilers"].as_array().map(Vec::len), Some(built_ins().len() + 2), "{list}");
 
     // Push a second version, inspect it, roll back, and delete the module.
-    let union = prebuilt_module_path("cart-union.wasm");
-    run_cli(&cluster, 0, &["reconciler", "push", &union, "--name", "mine"]).assert_exit_code(0);
+    let union_module_path = prebuilt_module_path("cart-union.wasm");
+    run_cli(&cluster, 0, &["reconciler", "push", &union_module_path, "--name", "mine"])
+        .assert_exit_code(0);
     let output =
         run_cli(&cluster, 0, &["reconciler", "show", "mine", "--json"]).assert_exit_code(0).json();
     let versions = output["versions"].as_array().expect("versions");
@@ -276,14 +278,18 @@ fn modules_are_checked_pushed_and_listed() {
         let digest = version["digest"].as_str().expect("a digest");
         digest["sha256:".len()..][..12].to_owned()
     };
-    let (first, second) = (short_digest(&versions[0]), short_digest(&versions[1]));
+    let (first_digest, second_digest) = (short_digest(&versions[0]), short_digest(&versions[1]));
     let text = run_cli(&cluster, 0, &["reconciler", "show", "mine"]).assert_exit_code(0).text();
-    for expected in [&first[..], &second, "no table uses it", "uploaded"] {
+    for expected in [&first_digest[..], &second_digest, "no table uses it", "uploaded"] {
         assert!(text.contains(expected), "{expected} is not in {text}");
     }
     let rollback = run_cli(&cluster, 0, &["reconciler", "rollback", "mine"]);
-    assert_eq!(rollback.assert_exit_code(0).text().trim(), format!("mine: {second} → {first}"));
-    run_cli(&cluster, 0, &["reconciler", "rollback", "mine", &second[..8]]).assert_exit_code(0);
+    assert_eq!(
+        rollback.assert_exit_code(0).text().trim(),
+        format!("mine: {second_digest} → {first_digest}")
+    );
+    run_cli(&cluster, 0, &["reconciler", "rollback", "mine", &second_digest[..8]])
+        .assert_exit_code(0);
     run_cli(&cluster, 0, &["reconciler", "rollback", "mine", "zz"])
         .assert_exit_code(2)
         .assert_stderr_contains("kinfold reconciler show mine");
@@ -366,9 +372,9 @@ fn errors_print_one_line_and_set_exit_code() {
     // The CLI fails over to the next endpoint if the first is unreachable.
     let endpoints = format!("{dead_endpoint},{}", cluster.nodes[0].endpoint());
     run_at(&endpoints, &["put", "raw", "spare", "v"]).assert_exit_code(0);
-    let flag = ["get", "raw", "spare", "--endpoint", &cluster.nodes[1].endpoint()];
+    let args_with_endpoint = ["get", "raw", "spare", "--endpoint", &cluster.nodes[1].endpoint()];
     assert_eq!(
-        run_at(&dead_endpoint, &flag).assert_exit_code(0).text(),
+        run_at(&dead_endpoint, &args_with_endpoint).assert_exit_code(0).text(),
         "v",
         "a flag wins over the variable"
     );
@@ -380,12 +386,12 @@ fn errors_print_one_line_and_set_exit_code() {
     run_at(&wrong_prefix, &["get", "raw", "k"])
         .assert_exit_code(8)
         .assert_stderr_contains("no_such_path");
-    let misspelt = cli_command(&cluster.nodes[0].endpoint(), &["get", "raw", "spare"])
+    let misspelt_env_output = cli_command(&cluster.nodes[0].endpoint(), &["get", "raw", "spare"])
         .env("KINFOLD_ENDPOINTS", &dead_endpoint)
         .output();
-    let misspelt: CommandOutput = misspelt.expect("run command").into();
+    let misspelt_env_output: CommandOutput = misspelt_env_output.expect("run command").into();
     assert_eq!(
-        misspelt
+        misspelt_env_output
             .assert_exit_code(0)
             .assert_stderr_contains("unknown variable KINFOLD_ENDPOINTS")
             .text(),

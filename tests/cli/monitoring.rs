@@ -44,23 +44,28 @@ fn referenced_metrics_are_exported_and_documented() {
     node.http().get("/v1/tables/feed/changes").assert_status(200);
     let text = node.http().get("/metrics").assert_status(200).text();
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-    let exported: BTreeSet<String> =
+    let exported_metrics: BTreeSet<String> =
         types.filter_map(|line| line.split(' ').next().map(str::to_owned)).collect();
     for file in [
         "deploy/prometheus/kinfold.rules.yml",
         "deploy/prometheus/kinfold-backup.rules.yml",
         "deploy/grafana/kinfold.json",
     ] {
-        let referenced = metric_names(&read_repo_file(file));
-        let missing = referenced.iter().filter(|name| !exported.contains(*name));
-        let missing: Vec<&String> =
-            missing.filter(|name| !OPTIONAL_METRICS.contains(&name.as_str())).collect();
-        assert!(!referenced.is_empty() && missing.is_empty(), "{file}: {missing:?}");
+        let referenced_metrics = metric_names(&read_repo_file(file));
+        let missing_metrics =
+            referenced_metrics.iter().filter(|name| !exported_metrics.contains(*name));
+        let missing_metrics: Vec<&String> =
+            missing_metrics.filter(|name| !OPTIONAL_METRICS.contains(&name.as_str())).collect();
+        assert!(
+            !referenced_metrics.is_empty() && missing_metrics.is_empty(),
+            "{file}: {missing_metrics:?}"
+        );
     }
     let page = read_repo_file("docs/monitoring.md");
-    let documented = metric_names(&page);
-    let undocumented: Vec<&String> = exported.difference(&documented).collect();
-    assert!(undocumented.is_empty(), "docs/monitoring.md lacks {undocumented:?}");
+    let documented_metrics = metric_names(&page);
+    let undocumented_metrics: Vec<&String> =
+        exported_metrics.difference(&documented_metrics).collect();
+    assert!(undocumented_metrics.is_empty(), "docs/monitoring.md lacks {undocumented_metrics:?}");
     for file in ["kinfold.rules.yml", "kinfold-backup.rules.yml"] {
         for line in read_repo_file(&format!("deploy/prometheus/{file}")).lines() {
             if let Some((_, alert)) = line.split_once("alert: ") {

@@ -42,8 +42,8 @@ fn config_errors_name_the_key_and_the_line() {
     }
     run_serve(dir.path(), "[cluster]\n").assert_exit_code(2).assert_stderr_contains("--name");
     fs::remove_file(dir.path().join("node.toml")).unwrap();
-    let missing = dir.path().join("none.toml");
-    let arguments = ["serve", "--config", missing.to_str().unwrap()];
+    let missing_path = dir.path().join("none.toml");
+    let arguments = ["serve", "--config", missing_path.to_str().unwrap()];
     let output: CommandOutput =
         cli_command("http://127.0.0.1:1", &arguments).output().expect("run command").into();
     output.assert_exit_code(2).assert_stderr_contains("none.toml");
@@ -71,7 +71,7 @@ fn occupied_port_and_invalid_table_fail_startup() {
 }
 
 /// Starts a node with stderr piped. Returns the process and the read end of the pipe.
-fn with_piped_log(node: &Node, dir: &Path) -> (Child, ChildStderr) {
+fn start_with_piped_log(node: &Node, dir: &Path) -> (Child, ChildStderr) {
     let config = dir.join(&node.name).join("node.toml");
     let arguments = ["serve", "--log", "debug", "--config", config.to_str().unwrap()];
     let mut child = cli_command("http://127.0.0.1:1", &arguments)
@@ -88,7 +88,7 @@ fn blocked_or_closed_log_pipe_does_not_stall_node() {
     let cluster = Cluster::prepare(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
     let node = &cluster.nodes[0];
     for close_reader in [true, false] {
-        let (mut child, log) = with_piped_log(node, cluster.dir());
+        let (mut child, log) = start_with_piped_log(node, cluster.dir());
         // Either close the pipe, or keep it open without reading.
         let log = if close_reader {
             drop(log);

@@ -83,7 +83,8 @@ fn unsupported_faults_and_modules_are_rejected() {
     simulate(&["no-such.wasm"]).assert_exit_code(1).assert_stderr_contains("no-such.wasm");
 }
 
-/// The command succeeds even though a single seed does not exercise every check.
+/// `kinfold simulate` reports how often each invariant check ran, and succeeds even if some checks
+/// never ran.
 #[test]
 fn simulate_reports_how_often_each_check_ran() {
     let run = |extra_args: &[&str]| -> CommandOutput {

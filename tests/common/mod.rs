@@ -57,7 +57,8 @@ const LOG_TAIL_LINES: usize = 60;
 pub fn report_skipped(reason: &str) {
     let thread = thread::current();
     let line = format!("SKIPPED: {}: {reason}\n", thread.name().unwrap_or("a test"));
-    // The test runner would capture `eprintln!`, and discard it because the test passes.
+    // Write directly to stderr: the test runner would capture `eprintln!` output and discard it,
+    // because the test passes.
     std::io::stderr().write_all(line.as_bytes()).expect("stderr is writable");
 }
 
@@ -108,7 +109,7 @@ pub struct Node {
     pub port: u16,
     dir: PathBuf,
     binary: Mutex<PathBuf>,
-    launch: Mutex<LaunchOptions>,
+    launch_options: Mutex<LaunchOptions>,
     process: Mutex<Option<Child>>,
     /// The node's HTTP client. Leaked, because it may be replaced while other threads use it.
     http: RwLock<&'static HttpClient>,
@@ -124,7 +125,7 @@ impl Node {
             port,
             dir,
             binary: Mutex::new(KINFOLD_BIN.into()),
-            launch: Mutex::default(),
+            launch_options: Mutex::default(),
             process: Mutex::default(),
             http: RwLock::new(Box::leak(Box::new(HttpClient::new(&[format!("{host}:{port}")])))),
         }
@@ -132,12 +133,12 @@ impl Node {
 
     /// Sets the launch options for subsequent starts.
     pub fn set_launch(&self, launch: LaunchOptions) {
-        *self.launch.lock().unwrap_or_else(PoisonError::into_inner) = launch;
+        *self.launch_options.lock().unwrap_or_else(PoisonError::into_inner) = launch;
     }
 
     /// Sets extra command-line arguments for subsequent starts.
     pub fn set_args(&self, args: &[&str]) {
-        let mut launch = self.launch.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut launch = self.launch_options.lock().unwrap_or_else(PoisonError::into_inner);
         launch.args = args.iter().map(|arg| (*arg).to_owned()).collect();
     }
 
@@ -211,7 +212,7 @@ impl Node {
         module_cache::copy_to_node(&self.data_dir());
         let log = File::options().append(true).create(true).open(self.log_path());
         let binary = self.binary.lock().unwrap_or_else(PoisonError::into_inner);
-        let launch = self.launch.lock().unwrap_or_else(PoisonError::into_inner);
+        let launch = self.launch_options.lock().unwrap_or_else(PoisonError::into_inner);
         let mut command = match launch.wrapper.split_first() {
             None => Command::new(&*binary),
             Some((wrapper, wrapper_args)) => {
@@ -329,8 +330,8 @@ impl Node {
     pub fn live_member_count(&self) -> Result<usize, String> {
         let cluster_status = self.try_cluster_status()?;
         let members = cluster_status["members"].as_array().ok_or("no members")?;
-        let up = |member: &&Value| member["status"] == "up" && member["up"] == true;
-        Ok(members.iter().filter(up).count())
+        let is_up = |member: &&Value| member["status"] == "up" && member["up"] == true;
+        Ok(members.iter().filter(is_up).count())
     }
 
     /// Waits until the node's readiness check passes.
@@ -449,9 +450,9 @@ impl Cluster {
                     return Err(format!("{}: {reason}", node.name));
                 }
                 module_cache::save_from_node(&node.data_dir());
-                let up = node.live_member_count()?;
-                if up != count {
-                    return Err(format!("{} sees {up} of {count} nodes up", node.name));
+                let live_count = node.live_member_count()?;
+                if live_count != count {
+                    return Err(format!("{} sees {live_count} of {count} nodes up", node.name));
                 }
                 let cluster_status = node.try_cluster_status()?;
                 if count >= DEFAULT_REPLICAS && cluster_status["under_replicated"] != 0 {
@@ -491,16 +492,17 @@ impl Cluster {
     #[track_caller]
     pub fn wait_no_hints(&self) {
         wait_until("no hint is left", || {
-            let running = self.nodes.iter().filter(|node| node.lock().is_some());
-            running.map(Node::hints).all(|hints| hints.is_empty())
+            let running_nodes = self.nodes.iter().filter(|node| node.lock().is_some());
+            running_nodes.map(Node::hints).all(|hints| hints.is_empty())
         });
     }
 
     /// Returns an item's preference list as node indexes, primaries first.
     pub fn preference_list(&self, table: &str, key: &str) -> Vec<usize> {
         let path = format!("/v1/cluster/ring/{table}/{key}");
-        let running = self.nodes.iter().find(|node| node.lock().is_some());
-        let ring = running.expect("a node runs").http().get(&path).assert_status(200).json_body();
+        let running_node = self.nodes.iter().find(|node| node.lock().is_some());
+        let ring =
+            running_node.expect("a node runs").http().get(&path).assert_status(200).json_body();
         let entries = ring["preference_list"].as_array().expect("a list");
         entries
             .iter()

@@ -7,7 +7,8 @@ use std::process::Command;
 ///
 /// `kinfold backup` lowers the default policy to idle, but keeps one that was set explicitly.
 pub fn use_batch_scheduling() {
-    // Only Linux has these policies. Without `chrt`, a backup merely takes longer.
+    // Set the scheduling policy only on Linux, and ignore failures: without `chrt`, a backup merely
+    // takes longer.
     if let Ok(thread) = fs::read_link("/proc/thread-self") {
         let id = thread.file_name().expect("a thread id");
         drop(Command::new("chrt").args(["--batch", "--pid", "0"]).arg(id).status());

@@ -24,18 +24,19 @@ impl SharedCluster {
 
     /// Returns the shared cluster, calling `start` if it is not running.
     pub fn get(&self, start: impl FnOnce() -> Cluster) -> ClusterHandle {
-        let mut running = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let cluster = running.upgrade().unwrap_or_else(|| {
+        let mut running_cluster = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let cluster = running_cluster.upgrade().unwrap_or_else(|| {
             let cluster = Arc::new(start());
-            *running = Arc::downgrade(&cluster);
+            *running_cluster = Arc::downgrade(&cluster);
             cluster
         });
         let mut recently_used = RECENTLY_USED.lock().unwrap_or_else(PoisonError::into_inner);
         recently_used.retain(|other| !Arc::ptr_eq(other, &cluster));
         recently_used.push_back(cluster.clone());
-        let evicted = (recently_used.len() > MAX_IDLE_CLUSTERS).then(|| recently_used.pop_front());
+        let evicted_cluster =
+            (recently_used.len() > MAX_IDLE_CLUSTERS).then(|| recently_used.pop_front());
         drop(recently_used);
-        drop(evicted);
+        drop(evicted_cluster);
         ClusterHandle(cluster)
     }
 }

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use kinfold_base::clock::{Clock, SystemClock};
 
-/// Timeout for every wait in a test. It is far more than a busy machine needs, so it only expires
-/// if the condition never holds.
+/// Timeout for every wait in a test. Far longer than a busy machine needs, so a timeout means that
+/// the condition never holds.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Polls until `check` succeeds, and returns its result. Panics with its last error on timeout.
+/// Polls until `check` succeeds, and returns the result. On timeout, panics with the last error
+/// from `check`.
 #[track_caller]
 pub fn eventually<T>(description: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
     let clock = SystemClock::new();

@@ -52,8 +52,8 @@ fn dry_runs_are_exclusive_and_cancelled_on_disconnect() {
         write_siblings(&cluster, "slow", &key, &["spin", "spin"]);
     }
     let bytes = read_module("test/misbehave.wasm");
-    let uploaded = node.http().put("/v1/reconcilers/misbehave?accept=unlawful", bytes);
-    uploaded.assert_status(201);
+    let upload_response = node.http().put("/v1/reconcilers/misbehave?accept=unlawful", bytes);
+    upload_response.assert_status(201);
     let body = r#"{"reconciler":"misbehave"}"#;
     let mut first_connection = TcpStream::connect(node.address()).expect("a connection");
     write!(
@@ -65,12 +65,12 @@ fn dry_runs_are_exclusive_and_cancelled_on_disconnect() {
     .expect("send request");
     let start_second_run = || node.http().post(&dry_run_path("slow"), r#"{"reconciler":"lww"}"#);
     // Wait for the first progress event, which shows that the dry run has started.
-    let mut received = String::new();
-    while !received.contains("progress") {
+    let mut response_text = String::new();
+    while !response_text.contains("progress") {
         let mut buffer = [0; 1024];
         let count = first_connection.read(&mut buffer).expect("read response");
-        assert!(count > 0, "{received}");
-        received.push_str(&String::from_utf8_lossy(&buffer[..count]));
+        assert!(count > 0, "{response_text}");
+        response_text.push_str(&String::from_utf8_lossy(&buffer[..count]));
     }
     let detail = start_second_run().assert_error(503, "overloaded");
     assert!(detail.contains("another dry run"), "{detail}");

@@ -134,16 +134,16 @@ fn numbered_keys(prefix: &str, count: usize) -> Vec<String> {
 #[test]
 fn dry_run_previews_merges_for_table_without_reconciler() {
     let cluster = shared_cluster();
-    let conflicts = numbered_keys("conflict", 5);
-    for key in &conflicts {
+    let conflicting_keys = numbered_keys("conflict", 5);
+    for key in &conflicting_keys {
         write_siblings(&cluster, "wishes", key, &[r#"{"apple":1}"#, r#"{"apple":2,"pear":1}"#]);
     }
-    let singles = numbered_keys("single", 3);
-    for key in &singles {
+    let single_value_keys = numbered_keys("single", 3);
+    for key in &single_value_keys {
         write_siblings(&cluster, "wishes", key, &[r#"{"plum":1}"#]);
     }
-    wait_for_replication(&cluster, "wishes", &conflicts, 2);
-    wait_for_replication(&cluster, "wishes", &singles, 1);
+    wait_for_replication(&cluster, "wishes", &conflicting_keys, 2);
+    wait_for_replication(&cluster, "wishes", &single_value_keys, 1);
     for node in &cluster.nodes {
         let report = dry_run(node, "wishes", json!({"reconciler": "cart-union"}));
         assert_eq!(report["items"], 8, "{report}");
@@ -170,7 +170,7 @@ fn dry_run_previews_merges_for_table_without_reconciler() {
         }
     }
     // The dry run changed nothing: reads still return siblings.
-    for key in &conflicts {
+    for key in &conflicting_keys {
         let response = cluster.client(1).get(&item_url("wishes", key)).assert_status(300);
         assert_eq!(response.siblings().len(), 2);
     }
@@ -221,7 +221,7 @@ fn dry_run_does_not_store_uploaded_module() {
         names.sort();
         names
     };
-    let before = (files("modules"), files("compiled"));
+    let files_before = (files("modules"), files("compiled"));
     let bytes = read_module("test/misbehave.wasm");
     let digest = Digest::of(&bytes).to_string();
     let report = node.http().send(upload_request("wild", "", bytes)).assert_status(200).json_body();
@@ -237,25 +237,29 @@ fn dry_run_does_not_store_uploaded_module() {
     assert_eq!(report["different"], 1);
     let failures = report["failures"].as_array().expect("reasons");
     assert_eq!(failures.len(), 2, "{failures:?}");
-    let fuel = failures.iter().find(|entry| entry["limit"] == "fuel").expect("one spins");
-    assert_eq!(fuel["count"], 1);
-    assert!(fuel["fuel_max"].as_u64() >= Some(100_000_000), "{fuel}");
-    let trap = failures.iter().find(|entry| entry["limit"].is_null()).expect("one traps");
-    assert!(trap["reason"].as_str().is_some_and(|reason| reason.contains("unreachable")), "{trap}");
+    let fuel_failure = failures.iter().find(|entry| entry["limit"] == "fuel").expect("one spins");
+    assert_eq!(fuel_failure["count"], 1);
+    assert!(fuel_failure["fuel_max"].as_u64() >= Some(100_000_000), "{fuel_failure}");
+    let trap_failure = failures.iter().find(|entry| entry["limit"].is_null()).expect("one traps");
+    assert!(
+        trap_failure["reason"].as_str().is_some_and(|reason| reason.contains("unreachable")),
+        "{trap_failure}"
+    );
     let examples = report["failed_examples"].as_array().expect("examples");
     assert_eq!(examples.len(), 2);
 
-    assert_eq!((files("modules"), files("compiled")), before);
+    assert_eq!((files("modules"), files("compiled")), files_before);
     for node in &cluster.nodes {
         let list = node.http().get("/v1/reconcilers").assert_status(200).text();
         assert!(!list.contains(&digest), "{list}");
     }
     // An invalid module is rejected with the same error as in a normal upload.
-    let rejected = node.http().send(upload_request("wild", "", b"garbage".to_vec()));
-    rejected.assert_error(422, "invalid_module");
+    let rejection = node.http().send(upload_request("wild", "", b"garbage".to_vec()));
+    rejection.assert_error(422, "invalid_module");
     node.http().send(upload_request("wild", "", Vec::new())).assert_error(422, "invalid_module");
-    let imports = node.http().send(upload_request("wild", "", read_module("test/imports.wasm")));
-    let detail = imports.assert_error(422, "invalid_module");
+    let imports_response =
+        node.http().send(upload_request("wild", "", read_module("test/imports.wasm")));
+    let detail = imports_response.assert_error(422, "invalid_module");
     assert!(detail.contains("bad:clock/wall"), "{detail}");
 }
 
@@ -284,7 +288,7 @@ fn dry_run_reports_states_that_candidate_cannot_read() {
         assert_eq!(entry["candidate"]["outcome"], "failed");
         assert!(entry["candidate"]["reason"].is_string());
     }
-    // The stored states are unchanged.
+    // The dry run must not have changed the stored carts.
     for key in &keys {
         let view = cluster.client(1).get(&item_url("carts", key)).assert_status(200).json_body();
         assert_eq!(view, json!({"apple": 1}));
@@ -334,8 +338,8 @@ fn invalid_dry_run_requests_are_rejected() {
         |table: &str, body: &str| cluster.client(0).post(&dry_run_path(table), body.to_owned());
     post("nowhere", r#"{"reconciler":"lww"}"#).assert_error(404, "no_such_table");
     post("wishes", r#"{"reconciler":"nobody"}"#).assert_error(404, "no_such_reconciler");
-    let unknown = format!(r#"{{"digest":"{}"}}"#, Digest::of(b"unknown"));
-    post("wishes", &unknown).assert_error(404, "no_such_reconciler");
+    let unknown_digest_body = format!(r#"{{"digest":"{}"}}"#, Digest::of(b"unknown"));
+    post("wishes", &unknown_digest_body).assert_error(404, "no_such_reconciler");
     let mismatched_digest = format!(
         r#"{{"reconciler":"lww","digest":"{}"}}"#,
         Digest::of(&read_module("or-cart.wasm"))
@@ -381,14 +385,15 @@ fn module_kind_incompatible_with_table_is_rejected() {
     let request_body = |name: &str| json!({ "reconciler": name }).to_string();
     let by_name = cluster.client(0).post(&dry_run_path("firm"), request_body("lww"));
     let by_upload = cluster.client(0).send(upload_request("firm", "", read_module("lww.wasm")));
-    for rejected in [by_name, by_upload] {
-        let detail = rejected.assert_error(422, "invalid_module");
+    for rejection in [by_name, by_upload] {
+        let detail = rejection.assert_error(422, "invalid_module");
         assert!(detail.contains("merges siblings"), "{detail}");
         assert!(detail.contains("a strict table takes data types"), "{detail}");
     }
     cluster.client(0).post(&dry_run_path("firm"), request_body("or-cart")).assert_status(200);
-    let strict = cluster.client(0).post(&dry_run_path("carts"), request_body("counter"));
-    let detail = strict.assert_error(422, "invalid_module");
+    let strict_module_response =
+        cluster.client(0).post(&dry_run_path("carts"), request_body("counter"));
+    let detail = strict_module_response.assert_error(422, "invalid_module");
     assert!(detail.contains("try it on a strict table"), "{detail}");
 }
 
@@ -446,10 +451,11 @@ fn dry_run_command_prints_differences_and_sets_exit_code() {
         "shopping",
         &[r#"{"apple":1,"egg":6}"#, r#"{"pear":1,"egg":6}"#],
     );
-    let unchanged = run_cli(node, &["reconciler", "dry-run", "cart-union", "--table", "notes"]);
-    assert_eq!(unchanged.code, Some(0), "{}", unchanged.stderr);
-    assert!(unchanged.stdout.contains("sibling sets"), "{}", unchanged.stdout);
-    assert!(!unchanged.stdout.contains('≠'), "{}", unchanged.stdout);
+    let same_module_output =
+        run_cli(node, &["reconciler", "dry-run", "cart-union", "--table", "notes"]);
+    assert_eq!(same_module_output.code, Some(0), "{}", same_module_output.stderr);
+    assert!(same_module_output.stdout.contains("sibling sets"), "{}", same_module_output.stdout);
+    assert!(!same_module_output.stdout.contains('≠'), "{}", same_module_output.stdout);
 
     let file = wasm_path("lww.wasm");
     let file = file.to_str().expect("text");

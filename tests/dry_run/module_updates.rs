@@ -45,9 +45,9 @@ fn module_update_that_changes_reads_requires_confirmation() {
         || cluster.client(1).get(&item_url("changing", "bob")).assert_status(200).json_body();
     assert_eq!(read(), json!({"apple": 1, "pear": 1}));
 
-    let rejected = upload_module(&cluster, "mine", "", "lww.wasm");
-    let response = rejected.json_body();
-    let detail = rejected.assert_error(409, "needs_confirm");
+    let rejection = upload_module(&cluster, "mine", "", "lww.wasm");
+    let response = rejection.json_body();
+    let detail = rejection.assert_error(409, "needs_confirm");
     assert!(detail.contains("?confirm=mine"), "{detail}");
     let dry_run_report = &response["trials"][0];
     assert_eq!(
@@ -87,18 +87,18 @@ fn states_stay_readable_across_module_versions() {
     let cluster = shared_cluster();
     upload_module(&cluster, "bag", "", "or-cart.wasm").assert_status(201);
     create_table(&cluster, "bags", "bag");
-    let operate = |key: &str, operation: Value| {
+    let apply_operation = |key: &str, operation: Value| {
         let path = format!("{}/operations", item_url("bags", key));
         cluster.client(0).post(&path, operation.to_string())
     };
-    operate("old", json!({"add": "fig"})).assert_status(200);
+    apply_operation("old", json!({"add": "fig"})).assert_status(200);
     wait_for_replication(&cluster, "bags", &["old".to_owned()], 1);
     // Replace the module with a different data type, which cannot read the existing state.
     upload_module(&cluster, "bag", "", "pn-counter.wasm").assert_error(409, "needs_confirm");
     upload_module(&cluster, "bag", "?confirm=bag", "pn-counter.wasm").assert_status(201);
-    operate("new", json!({"add": 3})).assert_status(200);
+    apply_operation("new", json!({"add": 3})).assert_status(200);
     assert_eq!(
-        operate("old", json!({"add": "fig"})).assert_status(200).json_body(),
+        apply_operation("old", json!({"add": "fig"})).assert_status(200).json_body(),
         json!({"fig": 2})
     );
     for node in &cluster.nodes {
@@ -106,7 +106,8 @@ fn states_stay_readable_across_module_versions() {
             |key: &str| node.http().get(&item_url("bags", key)).assert_status(200).json_body();
         assert_eq!((read("old"), read("new")), (json!({"fig": 2}), json!(3)));
     }
-    // Although reads still work, the regression is reported, with a list of the affected items.
+    // Reads still work, but the module's health status must list the items that the new module
+    // version cannot read.
     let health =
         cluster.client(0).get("/v1/reconcilers/bag").assert_status(200).json_body()["health"]
             .clone();
@@ -141,12 +142,13 @@ fn replay_command_merges_stored_siblings_locally() {
     let file = wasm_path("cart-union.wasm");
     let file = file.to_str().expect("text");
     let node = &cluster.nodes[0];
-    let replayed = run_cli(node, &["reconciler", "replay", file, "desks", "desk"]);
-    assert_eq!(replayed.code, Some(0), "{}", replayed.stderr);
-    assert!(replayed.stdout.contains(r#"{"apple":1,"pear":1}"#), "{}", replayed.stdout);
-    let unlawful = wasm_path("test/mistakes/first_wins.wasm");
-    let unlawful = unlawful.to_str().expect("text");
-    let replayed = run_cli(node, &["reconciler", "replay", unlawful, "desks", "desk"]);
-    assert_eq!(replayed.code, Some(1), "{}", replayed.stdout);
-    assert!(replayed.stdout.contains("not order-free"), "{}", replayed.stdout);
+    let replay_output = run_cli(node, &["reconciler", "replay", file, "desks", "desk"]);
+    assert_eq!(replay_output.code, Some(0), "{}", replay_output.stderr);
+    assert!(replay_output.stdout.contains(r#"{"apple":1,"pear":1}"#), "{}", replay_output.stdout);
+    let unlawful_module_path = wasm_path("test/mistakes/first_wins.wasm");
+    let unlawful_module_path = unlawful_module_path.to_str().expect("text");
+    let replay_output =
+        run_cli(node, &["reconciler", "replay", unlawful_module_path, "desks", "desk"]);
+    assert_eq!(replay_output.code, Some(1), "{}", replay_output.stdout);
+    assert!(replay_output.stdout.contains("not order-free"), "{}", replay_output.stdout);
 }

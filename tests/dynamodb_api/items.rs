@@ -49,7 +49,7 @@ fn a_conditional_update_applies_only_while_its_condition_holds() {
     let table = TestTable::create("conditions", json!({}));
     let with_stock = |stock: &str| merge_objects(key("a", 1), json!({"stock": {"N": stock}}));
     table.put(with_stock("1"));
-    let sale = json!({
+    let decrement_request = json!({
         "Key": key("a", 1),
         "UpdateExpression": "SET stock = stock - :one",
         "ConditionExpression": "stock >= :one",
@@ -58,11 +58,12 @@ fn a_conditional_update_applies_only_while_its_condition_holds() {
         "ReturnValuesOnConditionCheckFailure": "ALL_OLD",
         "ReturnConsumedCapacity": "TOTAL",
     });
-    let sold = table.call("UpdateItem", sale.clone());
-    assert_eq!(sold["Attributes"], json!({"stock": {"N": "1"}}));
-    assert_eq!(sold["ConsumedCapacity"]["CapacityUnits"].as_f64(), Some(1.0));
-    let sold_out = table.assert_rejected("UpdateItem", sale, "ConditionalCheckFailedException");
-    assert_eq!(sold_out["Item"], with_stock("0"));
+    let update_response = table.call("UpdateItem", decrement_request.clone());
+    assert_eq!(update_response["Attributes"], json!({"stock": {"N": "1"}}));
+    assert_eq!(update_response["ConsumedCapacity"]["CapacityUnits"].as_f64(), Some(1.0));
+    let condition_failure =
+        table.assert_rejected("UpdateItem", decrement_request, "ConditionalCheckFailedException");
+    assert_eq!(condition_failure["Item"], with_stock("0"));
 
     let missing_operand = json!({"Key": key("a", 1), "UpdateExpression": "SET a = nothing"});
     table.assert_rejected("UpdateItem", missing_operand, "ValidationException");
@@ -110,8 +111,9 @@ fn batches_write_and_read_several_items() {
     assert_rejected("BatchWriteItem", duplicates, "ValidationException");
     assert_eq!(table.get(key("new", 1)), json!(null));
 
-    let written = call("BatchWriteItem", json!({"RequestItems": {"batches": [put, delete]}}));
-    assert_eq!(written["UnprocessedItems"], json!({}));
+    let write_response =
+        call("BatchWriteItem", json!({"RequestItems": {"batches": [put, delete]}}));
+    assert_eq!(write_response["UnprocessedItems"], json!({}));
     let keys = json!({"Keys": [key("old", 1), key("new", 1)]});
     let read = call("BatchGetItem", json!({"RequestItems": {"batches": keys}}));
     assert_eq!(read["Responses"], json!({"batches": [key("new", 1)]}));

@@ -31,7 +31,8 @@ struct TestServer {
 }
 
 static SERVER: LazyLock<TestServer> = LazyLock::new(|| {
-    // A static is never dropped, so each run clears the directory of the previous one.
+    // Delete the previous run's data directory here, because a static is never dropped and so
+    // cannot clean up.
     let data_dir = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("dynamodb-api");
     if data_dir.exists() {
         std::fs::remove_dir_all(&data_dir).expect("the previous run's data can be removed");
@@ -86,7 +87,8 @@ fn send(operation: &str, request: &Value, headers: &[(&'static str, &str)]) -> (
     let default_headers = [
         ("content-type", "application/x-amz-json-1.0"),
         ("x-amz-target", &target),
-        // A node without access keys accepts any signature, but requires one.
+        // Send a dummy SigV4 signature: a node without access keys requires a signature but does
+        // not verify it.
         ("x-amz-date", "20260101T000000Z"),
         (
             "authorization",

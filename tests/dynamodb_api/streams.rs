@@ -31,9 +31,9 @@ fn records(table: &TestTable, iterator_type: &str) -> Vec<Value> {
 #[test]
 fn a_stream_has_each_change_of_an_item_in_order() {
     let table = create_table_with_stream("stream");
-    let version = |n: &str| merge_objects(key("a", 1), json!({"n": {"N": n}}));
+    let item_with_number = |n: &str| merge_objects(key("a", 1), json!({"n": {"N": n}}));
     for n in ["1", "1", "2"] {
-        table.put(version(n));
+        table.put(item_with_number(n));
     }
     table.call("DeleteItem", json!({"Key": key("a", 1)}));
     let summary = |record: &Value| {
@@ -42,9 +42,9 @@ fn a_stream_has_each_change_of_an_item_in_order() {
     };
     let actual: Value = records(&table, "TRIM_HORIZON").iter().map(summary).collect();
     let expected = json!([
-        ["INSERT", null, version("1")],
-        ["MODIFY", version("1"), version("2")],
-        ["REMOVE", version("2"), null],
+        ["INSERT", null, item_with_number("1")],
+        ["MODIFY", item_with_number("1"), item_with_number("2")],
+        ["REMOVE", item_with_number("2"), null],
     ]);
     assert_eq!(actual, expected);
     assert!(records(&table, "LATEST").is_empty());
@@ -54,10 +54,10 @@ fn a_stream_has_each_change_of_an_item_in_order() {
 fn ttl_deletion_appears_in_stream_with_service_identity() {
     let table = create_table_with_stream("expiring");
     let now_s = SystemClock::new().now().wall_us / 1_000_000;
-    let expiring =
+    let item_expiring_at =
         |pk, at_s: u64| merge_objects(key(pk, 1), json!({"until": {"N": at_s.to_string()}}));
-    table.put(expiring("expired", now_s - 60));
-    table.put(expiring("tomorrow", now_s + 86_400));
+    table.put(item_expiring_at("expired", now_s - 60));
+    table.put(item_expiring_at("tomorrow", now_s + 86_400));
     let ttl = json!({"AttributeName": "until", "Enabled": true});
     table.call("UpdateTimeToLive", json!({"TimeToLiveSpecification": ttl}));
     let description = table.call("DescribeTimeToLive", json!({}));
@@ -69,5 +69,8 @@ fn ttl_deletion_appears_in_stream_with_service_identity() {
         };
         records(&table, "TRIM_HORIZON").iter().any(is_expiry)
     });
-    assert_eq!(table.collect_pages("Scan", json!({})), [expiring("tomorrow", now_s + 86_400)]);
+    assert_eq!(
+        table.collect_pages("Scan", json!({})),
+        [item_expiring_at("tomorrow", now_s + 86_400)]
+    );
 }

@@ -29,10 +29,10 @@ fn a_table_is_created_protected_and_deleted() {
 
 #[test]
 fn a_key_without_an_attribute_definition_creates_no_table() {
-    let undefined = json!({"KeySchema": key_schema("pk", "other")});
+    let undefined_key_schema = json!({"KeySchema": key_schema("pk", "other")});
     assert_rejected(
         "CreateTable",
-        merge_objects(table_definition("undefined"), undefined),
+        merge_objects(table_definition("undefined"), undefined_key_schema),
         "ValidationException",
     );
     assert!(!is_listed("undefined"));
@@ -45,8 +45,8 @@ fn tags_are_added_and_removed() {
     let arn = &table.describe()["TableArn"];
     call("TagResource", json!({"ResourceArn": arn, "Tags": [tag("b"), tag("c")]}));
     call("UntagResource", json!({"ResourceArn": arn, "TagKeys": ["b"]}));
-    let listed = call("ListTagsOfResource", json!({"ResourceArn": arn}));
-    assert_eq!(listed["Tags"], json!([tag("a"), tag("c")]));
+    let list_response = call("ListTagsOfResource", json!({"ResourceArn": arn}));
+    assert_eq!(list_response["Tags"], json!([tag("a"), tag("c")]));
 }
 
 #[test]

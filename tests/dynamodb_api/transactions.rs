@@ -17,7 +17,7 @@ fn open_accounts(name: &'static str) -> TestTable {
 
 /// Builds a transaction that withdraws the amounts from the accounts, and fails if any would be
 /// overdrawn.
-fn withdraw(table: &TestTable, amounts: [u32; 6]) -> Value {
+fn withdrawal_request(table: &TestTable, amounts: [u32; 6]) -> Value {
     let update = |(account, amount): (&str, u32)| {
         json!({"Update": table.request(json!({
             "Key": key(account, 0),
@@ -41,22 +41,23 @@ fn balances(table: &TestTable) -> Vec<Value> {
 #[test]
 fn a_transaction_applies_all_of_its_writes_or_none() {
     let table = open_accounts("atomic");
-    let overdraft = withdraw(&table, [1, 1, 1, 1, 11, 1]);
-    let cancelled =
+    let overdraft = withdrawal_request(&table, [1, 1, 1, 1, 11, 1]);
+    let cancellation =
         assert_rejected("TransactWriteItems", overdraft, "TransactionCanceledException");
-    assert_eq!(cancelled["CancellationReasons"][0]["Code"], "None");
-    assert_eq!(cancelled["CancellationReasons"][4]["Code"], "ConditionalCheckFailed");
+    assert_eq!(cancellation["CancellationReasons"][0]["Code"], "None");
+    assert_eq!(cancellation["CancellationReasons"][4]["Code"], "ConditionalCheckFailed");
     assert_eq!(balances(&table), ["10"; 6]);
 
-    call("TransactWriteItems", withdraw(&table, [1, 2, 3, 4, 5, 6]));
+    call("TransactWriteItems", withdrawal_request(&table, [1, 2, 3, 4, 5, 6]));
     assert_eq!(balances(&table), ["9", "8", "7", "6", "5", "4"]);
 }
 
 #[test]
 fn a_client_request_token_deduplicates_a_transaction() {
     let table = open_accounts("tokens");
-    let request =
-        |amount| merge_objects(withdraw(&table, [amount; 6]), json!({"ClientRequestToken": "t"}));
+    let request = |amount| {
+        merge_objects(withdrawal_request(&table, [amount; 6]), json!({"ClientRequestToken": "t"}))
+    };
     call("TransactWriteItems", request(1));
     call("TransactWriteItems", request(1));
     assert_rejected("TransactWriteItems", request(2), "IdempotentParameterMismatchException");

@@ -129,30 +129,38 @@ pub struct FinalState {
 pub struct CheckReport {
     /// Descriptions of the consistency violations. Empty if the check passed.
     pub violations: Vec<String>,
-    pub acknowledged: usize,
-    pub unknown: usize,
-    pub lost: usize,
-    pub stale: usize,
-    pub never_read: usize,
+    pub acknowledged_writes: usize,
+    pub indeterminate_writes: usize,
+    pub lost_writes: usize,
+    pub stale_elements: usize,
+    pub unobserved_writes: usize,
     /// Number of indeterminate writes that turned out to be applied.
-    pub recovered: usize,
+    pub applied_indeterminate_writes: usize,
     /// How long each stale element stayed invisible after its acknowledgement, in ascending order.
     pub visible_after_ms: Vec<u64>,
 }
 
 impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let visible = &self.visible_after_ms;
+        let visibility_delays_ms = &self.visible_after_ms;
         let percentile = |percent: usize| {
-            visible.get((visible.len() * percent / 100).min(visible.len().saturating_sub(1)))
+            visibility_delays_ms.get(
+                (visibility_delays_ms.len() * percent / 100)
+                    .min(visibility_delays_ms.len().saturating_sub(1)),
+            )
         };
         write!(
             f,
             "{} acknowledged, {} unknown ({} of them applied), {} lost, {} stale, {} never read",
-            self.acknowledged, self.unknown, self.recovered, self.lost, self.stale, self.never_read
+            self.acknowledged_writes,
+            self.indeterminate_writes,
+            self.applied_indeterminate_writes,
+            self.lost_writes,
+            self.stale_elements,
+            self.unobserved_writes
         )?;
         if let (false, Some(median), Some(max)) =
-            (visible.is_empty(), percentile(50), visible.last())
+            (visibility_delays_ms.is_empty(), percentile(50), visibility_delays_ms.last())
         {
             write!(f, "; stale ones visible after {median} ms (p50), {max} ms at most")?;
         }
@@ -176,23 +184,23 @@ fn check_sets(history: &History, final_state: &FinalState, report: &mut CheckRep
         let final_values = final_state.sets.get(path).unwrap_or(&empty);
         let reads: Vec<&SetRead> =
             history.set_reads.iter().filter(|read| read.path == path).collect();
-        let mut added = BTreeSet::new();
+        let mut added_elements = BTreeSet::new();
         for addition in history.additions.iter().filter(|addition| addition.path == path) {
             let element = &addition.element;
             let is_present = final_values.contains(element);
             match addition.outcome {
                 WriteOutcome::Failed => continue,
                 WriteOutcome::Unknown => {
-                    report.unknown += 1;
-                    report.recovered += usize::from(is_present);
+                    report.indeterminate_writes += 1;
+                    report.applied_indeterminate_writes += usize::from(is_present);
                     let was_observed =
                         is_present || reads.iter().any(|read| read.elements.contains(element));
-                    report.never_read += usize::from(!was_observed);
+                    report.unobserved_writes += usize::from(!was_observed);
                 }
                 WriteOutcome::Acknowledged => {
-                    report.acknowledged += 1;
+                    report.acknowledged_writes += 1;
                     if !is_present {
-                        report.lost += 1;
+                        report.lost_writes += 1;
                         report
                             .violations
                             .push(format!("{path}: {element} was acknowledged and is lost"));
@@ -206,16 +214,18 @@ fn check_sets(history: &History, final_state: &FinalState, report: &mut CheckRep
                         .map(|read| read.started_ms - addition.completed_ms)
                         .max();
                     if let Some(after_ms) = staleness_ms {
-                        report.stale += 1;
+                        report.stale_elements += 1;
                         report.visible_after_ms.push(after_ms);
                     }
                 }
             }
-            added.insert(element.as_str());
+            added_elements.insert(element.as_str());
         }
-        let observed = reads.iter().flat_map(|read| &read.elements).chain(final_values);
-        let phantoms: BTreeSet<&str> =
-            observed.map(String::as_str).filter(|element| !added.contains(element)).collect();
+        let observed_elements = reads.iter().flat_map(|read| &read.elements).chain(final_values);
+        let phantoms: BTreeSet<&str> = observed_elements
+            .map(String::as_str)
+            .filter(|element| !added_elements.contains(element))
+            .collect();
         if !phantoms.is_empty() {
             report.violations.push(format!("{path}: phantom elements {phantoms:?}"));
         }
@@ -229,25 +239,25 @@ fn check_registers(history: &History, final_state: &FinalState, report: &mut Che
         let writes: Vec<&RegisterWrite> =
             history.writes.iter().filter(|write| write.path == path).collect();
         // Compute the transitive closure of the values that the final siblings supersede.
-        let mut covered: BTreeSet<&str> = final_values.iter().map(String::as_str).collect();
+        let mut covered_values: BTreeSet<&str> = final_values.iter().map(String::as_str).collect();
         loop {
-            let before = covered.len();
+            let before = covered_values.len();
             for write in &writes {
-                if write.outcome != WriteOutcome::Failed && covered.contains(&*write.value) {
-                    covered.extend(write.superseded_values.iter().map(String::as_str));
+                if write.outcome != WriteOutcome::Failed && covered_values.contains(&*write.value) {
+                    covered_values.extend(write.superseded_values.iter().map(String::as_str));
                 }
             }
-            if covered.len() == before {
+            if covered_values.len() == before {
                 break;
             }
         }
         for write in &writes {
-            let is_covered = covered.contains(&*write.value);
+            let is_covered = covered_values.contains(&*write.value);
             match write.outcome {
                 WriteOutcome::Acknowledged => {
-                    report.acknowledged += 1;
+                    report.acknowledged_writes += 1;
                     if !is_covered {
-                        report.lost += 1;
+                        report.lost_writes += 1;
                         report.violations.push(format!(
                             "{path}: {} was acknowledged, and is neither present nor superseded",
                             write.value
@@ -255,9 +265,9 @@ fn check_registers(history: &History, final_state: &FinalState, report: &mut Che
                     }
                 }
                 WriteOutcome::Unknown => {
-                    report.unknown += 1;
-                    report.recovered += usize::from(is_covered);
-                    report.never_read += usize::from(!is_covered);
+                    report.indeterminate_writes += 1;
+                    report.applied_indeterminate_writes += usize::from(is_covered);
+                    report.unobserved_writes += usize::from(!is_covered);
                 }
                 WriteOutcome::Failed => {}
             }
@@ -284,16 +294,17 @@ fn check_counters(history: &History, final_state: &FinalState, report: &mut Chec
                 .filter(|increment| increment.path == path && increment.outcome == outcome)
                 .count() as i64
         };
-        let (acknowledged, unknown) =
+        let (acknowledged_count, indeterminate_count) =
             (count_with(WriteOutcome::Acknowledged), count_with(WriteOutcome::Unknown));
-        report.acknowledged += acknowledged as usize;
-        report.unknown += unknown as usize;
+        report.acknowledged_writes += acknowledged_count as usize;
+        report.indeterminate_writes += indeterminate_count as usize;
         let final_value = final_state.counters.get(path).copied().unwrap_or_default();
-        report.lost += usize::try_from(acknowledged - final_value).unwrap_or_default();
-        report.recovered += usize::try_from(final_value - acknowledged).unwrap_or_default();
-        if !(acknowledged..=acknowledged + unknown).contains(&final_value) {
+        report.lost_writes += usize::try_from(acknowledged_count - final_value).unwrap_or_default();
+        report.applied_indeterminate_writes +=
+            usize::try_from(final_value - acknowledged_count).unwrap_or_default();
+        if !(acknowledged_count..=acknowledged_count + indeterminate_count).contains(&final_value) {
             report.violations.push(format!(
-                "{path}: {final_value} were counted of {acknowledged} acknowledged and {unknown} unknown ones"
+                "{path}: {final_value} were counted of {acknowledged_count} acknowledged and {indeterminate_count} unknown ones"
             ));
         }
     }
@@ -348,8 +359,11 @@ mod tests {
             ..FinalState::default()
         };
         let report = check_history(&history, &final_state);
-        assert_eq!((report.acknowledged, report.unknown), (3, 2));
-        assert_eq!((report.lost, report.never_read, report.recovered), (1, 1, 1));
+        assert_eq!((report.acknowledged_writes, report.indeterminate_writes), (3, 2));
+        assert_eq!(
+            (report.lost_writes, report.unobserved_writes, report.applied_indeterminate_writes),
+            (1, 1, 1)
+        );
         // The last read missed `lost` and the read before it missed `late`, each 15 ms after the
         // acknowledgement.
         assert_eq!(report.visible_after_ms, [15, 15]);

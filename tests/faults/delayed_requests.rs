@@ -32,11 +32,11 @@ fn wait_for_converged_value(cluster: &Cluster, path: &str) -> String {
 fn unacknowledged_bytes(node: &Node) -> u64 {
     let sockets = std::fs::read_to_string(format!("/proc/{}/net/tcp", node.pid())).expect("Linux");
     // The fifth column is `tx_queue:rx_queue`, in hex.
-    let queued = |socket: &str| {
+    let queued_bytes = |socket: &str| {
         let (tx_queue, _) = socket.split_whitespace().nth(4)?.split_once(':')?;
         u64::from_str_radix(tx_queue, 16).ok()
     };
-    sockets.lines().filter_map(queued).sum()
+    sockets.lines().filter_map(queued_bytes).sum()
 }
 
 #[test]
@@ -74,7 +74,8 @@ fn forwarded_write_delayed_by_partition_is_dropped() {
             });
         }
     });
-    // Once the failure is detected, the forwarded requests are older than their timeouts.
+    // Wait until node 0 marks node 1 as down. By then, the queued forwarded requests have outlived
+    // their timeouts.
     cluster.wait_for_peer_status(0, 1, false);
     network.heal();
     wait_until("the kernel has delivered or dropped what it had queued", || {
@@ -103,11 +104,11 @@ fn requests_queued_during_process_pause_are_rejected() {
     }
     let node = &cluster.nodes[0];
     // Cover both a connection accepted before the pause and connections opened during it.
-    let established =
+    let existing_connection =
         send_without_reading(&node.address(), "GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n");
     eventually("the node responds", || {
         let mut first = [0; 1];
-        established.peek(&mut first).map_err(|error| error.to_string())
+        existing_connection.peek(&mut first).map_err(|error| error.to_string())
     });
     node.pause();
     let mut queued_requests = Vec::new();
@@ -116,9 +117,9 @@ fn requests_queued_during_process_pause_are_rejected() {
         queued_requests.push(send_without_reading(&node.address(), &request));
     }
     let deletion = format!("DELETE {} HTTP/1.1\r\nHost: a\r\n\r\n", paths[0]);
-    (&established).write_all(deletion.as_bytes()).expect("send request");
-    // A pause long enough for peers to mark the node down is also long enough for the node to
-    // detect.
+    (&existing_connection).write_all(deletion.as_bytes()).expect("send request");
+    // Keep the node paused until its peers mark it as down. The node will then notice the pause
+    // when it resumes.
     cluster.wait_for_peer_status(1, 0, false);
     for path in &paths {
         let context = cluster.client(1).get(path).assert_status(200).context_token();

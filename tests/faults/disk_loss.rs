@@ -49,12 +49,12 @@ fn wiped_node_rebuilds_without_read_repair() {
         let path = item_url("raw", format!("k{key}"));
         cluster.client(key % 3).put(&format!("{path}?w=all"), "v").assert_status(204);
     }
-    for wiped in 0..3 {
-        cluster.nodes[wiped].kill9();
-        cluster.nodes[wiped].wipe_data();
-        cluster.restart(wiped);
+    for wiped_index in 0..3 {
+        cluster.nodes[wiped_index].kill9();
+        cluster.nodes[wiped_index].wipe_data();
+        cluster.restart(wiped_index);
         eventually("the wiped node holds every item again", || {
-            match items_on_disk(&cluster.nodes[wiped])? {
+            match items_on_disk(&cluster.nodes[wiped_index])? {
                 count if count >= ITEM_COUNT as u64 => Ok(()),
                 count => Err(format!("{count} of {ITEM_COUNT}")),
             }

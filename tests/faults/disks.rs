@@ -27,8 +27,8 @@ const SINGLE_REPLICA_CONFIG: &str = "[tables.raw]\nn = 1\nr = 1\nw = 1\n";
 /// Writes values and records which were acknowledged and which were rejected.
 #[derive(Default)]
 struct WriteTracker {
-    stored: BTreeMap<String, String>,
-    rejected: Vec<String>,
+    stored_values: BTreeMap<String, String>,
+    rejected_paths: Vec<String>,
     next_key: usize,
 }
 
@@ -41,22 +41,22 @@ impl WriteTracker {
         self.next_key += 1;
         let response = http.put(&path, value.clone());
         if response.status == 204 {
-            self.stored.insert(path, value);
+            self.stored_values.insert(path, value);
             return true;
         }
         let detail = response.assert_error(507, "storage_full");
         assert!(detail.contains("full"), "{detail}");
-        self.rejected.push(path);
+        self.rejected_paths.push(path);
         false
     }
 
     /// Asserts that all acknowledged values are readable and that no rejected value was stored.
     #[track_caller]
     fn check(&self, http: &HttpClient) {
-        for (path, value) in &self.stored {
+        for (path, value) in &self.stored_values {
             assert_eq!(&http.get(path).assert_status(200).text(), value, "{path}");
         }
-        for path in &self.rejected {
+        for path in &self.rejected_paths {
             http.get(path).assert_error(404, "not_found");
         }
     }
@@ -91,10 +91,11 @@ fn check_full_disk_recovery(cluster: &Cluster, set_full: impl Fn(bool)) {
             assert!(writes.put(http));
         }
         set_full(true);
-        // Writes may still succeed while the database files have free pages.
+        // Keep writing until a write is rejected: writes succeed while the database files still
+        // have free pages.
         eventually("the disk is full", || {
             if writes.put(http) {
-                Err(format!("{} values were stored", writes.stored.len()))
+                Err(format!("{} values were stored", writes.stored_values.len()))
             } else {
                 Ok(())
             }
@@ -111,8 +112,8 @@ fn check_full_disk_recovery(cluster: &Cluster, set_full: impl Fn(bool)) {
     }
     println!(
         "a full disk: {} stored, {} rejected with 507",
-        writes.stored.len(),
-        writes.rejected.len()
+        writes.stored_values.len(),
+        writes.rejected_paths.len()
     );
     // A crash while the disk is full must not lose data either.
     set_full(true);
@@ -208,22 +209,22 @@ fn deletes_free_space_on_full_disk() {
     cluster.start_all();
     let http = cluster.client(0);
     let value = "x".repeat(100_000);
-    let mut stored = 0;
-    while http.put(&item_url("raw", format!("k{stored}")), value.clone()).status == 204 {
-        stored += 1;
+    let mut stored_count = 0;
+    while http.put(&item_url("raw", format!("k{stored_count}")), value.clone()).status == 204 {
+        stored_count += 1;
     }
-    assert!(stored > 200, "{stored} values filled the disk");
-    for key in 0..stored / 2 {
+    assert!(stored_count > 200, "{stored_count} values filled the disk");
+    for key in 0..stored_count / 2 {
         http.delete(&item_url("raw", format!("k{key}"))).assert_status(204);
     }
     let path = "/v1/tables/raw?confirm=raw";
     http.delete(path).assert_status(204);
     // Write half of the original volume, which only fits if the freed space is reused.
-    let mut rewritten = 0;
+    let mut rewritten_count = 0;
     wait_until("the freed space is reused", || {
-        let path = item_url("other", format!("k{rewritten}"));
-        rewritten += usize::from(http.put(&path, value.clone()).status == 204);
-        rewritten == stored / 2
+        let path = item_url("other", format!("k{rewritten_count}"));
+        rewritten_count += usize::from(http.put(&path, value.clone()).status == 204);
+        rewritten_count == stored_count / 2
     });
     run_command("umount", &["-l", mount_point]);
 }
@@ -278,8 +279,8 @@ fn failed_fsync_terminates_process() {
     check_integrity(&node.data_dir());
 }
 
-/// If a power failure lost the latest membership records, the node would consider its directory
-/// outdated and discard its strict items.
+/// Membership records must be fsynced even with `--durability os`. If a power failure lost them,
+/// the node would consider its data directory outdated and discard its strict table items.
 #[test]
 fn node_with_strict_tables_always_fsyncs_membership_records() {
     if !shim_available() {
@@ -295,18 +296,19 @@ fn node_with_strict_tables_always_fsyncs_membership_records() {
     node.http()
         .put(&format!("{}?timeout_ms=60000", item_url("locks", "k")), "v")
         .assert_status(204);
-    let modified = || {
+    let wal_modified_times = || {
         ["items-00.db-wal", "strict/items-00.db-wal"].map(|file| {
             let metadata = std::fs::metadata(node.data_dir().join(file));
             metadata.and_then(|metadata| metadata.modified()).expect("a WAL")
         })
     };
-    let (mut before, mut records) = (modified(), 0);
+    let (mut before, mut record_count) = (wal_modified_times(), 0);
     wait_until("two records are written while the groups write nothing", || {
-        let now = modified();
-        records = if now[1] == before[1] { records + u32::from(now[0] != before[0]) } else { 0 };
+        let now = wal_modified_times();
+        record_count =
+            if now[1] == before[1] { record_count + u32::from(now[0] != before[0]) } else { 0 };
         before = now;
-        records == 2
+        record_count == 2
     });
     shim.set_fsync_failure(true);
     assert_eq!(node.wait_for_exit().code(), Some(EXIT_FAILED_SYNC));
@@ -397,7 +399,8 @@ fn node_with_full_disk_forwards_writes_to_peers() {
         assert!(result.put(cluster.client(1)), "clients do not notice");
     }
     result.check(cluster.client(0));
-    // The full node's change feed still returns the writes, by reading them from its peers.
+    // The node with the full disk still returns the writes in its change feed, by reading them from
+    // peers.
     let mut changes_seen = 0;
     wait_until("the change feed returns all writes", || {
         let (count, next_cursor) = changes(&cursor);
@@ -447,8 +450,8 @@ fn strict_tables_recover_after_restart_from_full_disks() {
             node.data_dir().join("was-full").exists()
         });
     }
-    // Keep the disks full until the nodes exceed the heartbeat counters reserved in their persisted
-    // membership records.
+    // Keep the disks full until the nodes' heartbeat counters pass the limits saved on disk. After
+    // a restart, the data directories then look outdated.
     std::thread::sleep(std::time::Duration::from_secs(4));
     for node in 1..3 {
         cluster.nodes[node].kill9();

@@ -100,15 +100,15 @@ fn external_reader_causes_no_write_loss() {
     }
     let cluster = single_node_cluster();
     let node = &cluster.nodes[0];
-    let mut acknowledged = AcknowledgedWrites::default();
-    acknowledged.put(&cluster, 10, 100);
+    let mut acknowledged_writes = AcknowledgedWrites::default();
+    acknowledged_writes.put(&cluster, 10, 100);
     let reader = spawn_external_reader(&node.data_dir(), false).wait_with_output();
     let report = String::from_utf8(reader.expect("a child").stdout).expect("UTF-8 output");
     assert!(report.contains("ok. 1 passed"), "the reader did not query the databases: {report}");
-    acknowledged.put(&cluster, 50, 100);
+    acknowledged_writes.put(&cluster, 50, 100);
     node.kill9();
     cluster.restart(0);
-    acknowledged.check(&cluster);
+    acknowledged_writes.check(&cluster);
 }
 
 #[test]
@@ -119,21 +119,21 @@ fn external_reader_during_restarts_causes_no_write_loss() {
     let cluster = single_node_cluster();
     let node = &cluster.nodes[0];
     let cluster_id = || node.try_cluster_status().expect("the node is running")["cluster"].clone();
-    let mut acknowledged = AcknowledgedWrites::default();
-    acknowledged.put(&cluster, 10, 100);
+    let mut acknowledged_writes = AcknowledgedWrites::default();
+    acknowledged_writes.put(&cluster, 10, 100);
     let original_id = cluster_id();
     let mut reader = spawn_external_reader(&node.data_dir(), true);
     // These writes trigger a WAL checkpoint.
-    acknowledged.put(&cluster, LARGE_VALUE_COUNT, LARGE_VALUE_BYTES);
+    acknowledged_writes.put(&cluster, LARGE_VALUE_COUNT, LARGE_VALUE_BYTES);
     for is_killed in [true, false, true] {
-        acknowledged.put(&cluster, 20, 100);
+        acknowledged_writes.put(&cluster, 20, 100);
         if is_killed {
             node.kill9();
         } else {
             assert_eq!(node.stop().code(), Some(0));
         }
         cluster.restart(0);
-        acknowledged.check(&cluster);
+        acknowledged_writes.check(&cluster);
         assert_eq!(cluster_id(), original_id, "the cluster id must survive the restart");
     }
     assert_eq!(reader.try_wait().expect("a child"), None, "the reader exited early");

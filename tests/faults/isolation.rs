@@ -8,8 +8,8 @@ use std::process::Command;
 
 use crate::common::report_skipped;
 
-/// Environment variable set in the re-executed test. It names a marker file that the test creates,
-/// so that a wrong test name is detected.
+/// Environment variable that is set when a test is re-executed in private namespaces. The value is
+/// the path of a marker file that the child creates to prove that the test ran.
 const ISOLATION_MARKER_ENV: &str = "KINFOLD_TEST_INSIDE";
 
 /// The result of trying to run a test in private namespaces.
@@ -30,8 +30,8 @@ pub fn enter_namespaces(test: &str, probe_commands: &[&[&str]]) -> bool {
     try_isolate(test, probe_commands) == IsolationState::Inside
 }
 
-/// Re-executes a test like [`enter_namespaces`], but distinguishes a skip, for tests that can
-/// partly run without namespaces.
+/// Re-executes a test in private namespaces. Unlike [`enter_namespaces`], reports whether
+/// namespaces are unsupported, so that the caller can run part of the test without them.
 #[track_caller]
 pub fn try_isolate(test: &str, probe_commands: &[&[&str]]) -> IsolationState {
     if let Some(marker) = std::env::var_os(ISOLATION_MARKER_ENV) {

@@ -24,7 +24,7 @@ fn killing_any_node_loses_no_acknowledged_write() {
         progress.wait_for(OPS_BETWEEN_FAULTS);
     });
     let report = converge_and_check("kill -9", &cluster, &history);
-    assert!(report.acknowledged >= KILL_COUNT * OPS_BETWEEN_FAULTS / 2);
+    assert!(report.acknowledged_writes >= KILL_COUNT * OPS_BETWEEN_FAULTS / 2);
 }
 
 #[test]

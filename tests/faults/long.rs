@@ -53,9 +53,9 @@ struct FaultInjector {
     rng: SeededRng,
     /// Whether a disk was wiped since the cluster last converged. A second wipe could destroy the
     /// last replica of a write.
-    wiped: bool,
-    counts: BTreeMap<Fault, u64>,
-    /// For each step, the fault names and the time that the cluster took to recover.
+    has_wiped_disk: bool,
+    fault_counts: BTreeMap<Fault, u64>,
+    /// For each injected fault or pair of faults: the fault names and the cluster's recovery time.
     recovery_times: Vec<(String, Duration)>,
 }
 
@@ -76,7 +76,7 @@ impl FaultInjector {
         if self.network.is_some() {
             faults.extend([IsolateNode, OneWayPartition, CutLink, SplitInHalves]);
         }
-        if !self.wiped {
+        if !self.has_wiped_disk {
             faults.push(Wipe);
         }
         faults
@@ -84,7 +84,7 @@ impl FaultInjector {
 
     /// Injects one or two simultaneous faults on different nodes, heals them and waits for
     /// recovery.
-    fn step(&mut self, cluster: &Cluster) {
+    fn run_random_faults(&mut self, cluster: &Cluster) {
         let clock = SystemClock::new();
         let first = self.random_below(NODE_COUNT as u64) as usize;
         let mut faults = Vec::new();
@@ -102,7 +102,7 @@ impl FaultInjector {
         let names: Vec<String> = faults.iter().map(|(fault, _)| format!("{fault:?}")).collect();
         let names = names.join(" + ");
         for &(fault, node) in &faults {
-            *self.counts.entry(fault).or_default() += 1;
+            *self.fault_counts.entry(fault).or_default() += 1;
             self.inject(cluster, fault, node);
         }
         let duration = Duration::from_millis(200 + self.random_below(MAX_FAULT_DURATION_MS - 200));
@@ -131,7 +131,7 @@ impl FaultInjector {
             Fault::Wipe => {
                 nodes[node].kill9();
                 nodes[node].wipe_data();
-                self.wiped = true;
+                self.has_wiped_disk = true;
             }
             Fault::IsolateNode => network.expect("possible").split(&[node]),
             Fault::OneWayPartition => network.expect("possible").cut_one_way(node, other),
@@ -212,8 +212,8 @@ fn faults_at_random() {
         network,
         shims,
         rng: SeededRng::from_seed(seed),
-        wiped: false,
-        counts: BTreeMap::new(),
+        has_wiped_disk: false,
+        fault_counts: BTreeMap::new(),
         recovery_times: Vec::new(),
     };
     let clock = SystemClock::new();
@@ -225,14 +225,14 @@ fn faults_at_random() {
             run_workload_with_prefix(&key_prefix, &cluster, |progress: &WorkloadProgress| {
                 for _ in 0..FAULT_STEPS_PER_ROUND {
                     progress.wait_for(OPS_BETWEEN_FAULTS);
-                    injector.step(&cluster);
+                    injector.run_random_faults(&cluster);
                 }
                 progress.wait_for(OPS_BETWEEN_FAULTS);
             });
         rounds.push(history);
         let paths: BTreeSet<&str> = rounds.iter().flat_map(History::paths).collect();
         convergence_times.push(wait_for_convergence(&cluster, paths));
-        injector.wiped = false;
+        injector.has_wiped_disk = false;
         for (round, history) in rounds.iter().enumerate() {
             for node in &cluster.nodes {
                 let report = check_history(history, &read_final_state(node.http(), history));
@@ -250,16 +250,16 @@ fn faults_at_random() {
             }
         }
     }
-    let mut combined = History::default();
-    rounds.into_iter().for_each(|history| combined.extend(history));
-    let (operations, available) = combined.availability();
+    let mut combined_history = History::default();
+    rounds.into_iter().for_each(|history| combined_history.extend(history));
+    let (operations, success_ratio) = combined_history.availability();
     println!(
         "seed {seed}: {} rounds, {operations} operations, {:.2} % succeeded ({:?})",
         convergence_times.len(),
-        available * 100.0,
-        combined.operation_counts
+        success_ratio * 100.0,
+        combined_history.operation_counts
     );
-    println!("faults: {:?}", injector.counts);
+    println!("faults: {:?}", injector.fault_counts);
     println!("healed → converged: {}", format_median_and_max(&convergence_times));
     let mut by_kind: BTreeMap<&str, Vec<Duration>> = BTreeMap::new();
     for (kind, elapsed) in &injector.recovery_times {

@@ -152,9 +152,10 @@ fn connection_limit_rejects_clients_but_admits_peers() {
     cluster.start_all();
     cluster.client(0).put(&item_url("raw", "k"), "v").assert_status(204);
     // Exceed the connection limit, which is a quarter of the file descriptor limit.
-    let mut idle = Vec::new();
+    let mut idle_connections = Vec::new();
     for _ in 0..OPEN_FILE_LIMIT / 4 + 10 {
-        idle.push(TcpStream::connect(cluster.nodes[0].address()).expect("a connection"));
+        idle_connections
+            .push(TcpStream::connect(cluster.nodes[0].address()).expect("a connection"));
     }
     let get_on_new_connection = || {
         let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
@@ -186,14 +187,14 @@ fn connection_limit_rejects_clients_but_admits_peers() {
         let response = cluster.client(1).get(&format!("{}?r=all", item_url("raw", "k")));
         response.status == 200
     });
-    drop(idle);
+    drop(idle_connections);
     eventually("new connections are accepted again", || {
         let response = get_on_new_connection();
         if response.starts_with("http/1.1 200") { Ok(()) } else { Err(response) }
     });
 }
 
-/// Abandoned connections would eventually exhaust the node's file descriptors.
+/// The node must close idle connections, which would otherwise exhaust its file descriptors.
 #[test]
 fn idle_connections_are_closed() {
     /// The minimum `idle_timeout`, minus one second of rounding by the node.
@@ -203,14 +204,15 @@ fn idle_connections_are_closed() {
     let clock = SystemClock::new();
     let now_ms = || u128::from(clock.now().monotonic_ms);
     let get = "GET /healthz HTTP/1.1\r\nhost: a\r\n\r\n";
-    let assert_closed_when_idle = |sent: &str| {
+    let assert_closed_when_idle = |request_text: &str| {
         let start_ms = now_ms();
         let mut stream = TcpStream::connect(&address).expect("a connection");
-        // Below the default of 75 s, so that a node which ignores the setting fails the test.
+        // Use a read timeout below the default `idle_timeout` of 75 s, so that a node that ignores
+        // the configured value fails the test.
         let timeout = Some(Duration::from_secs(60));
         stream.set_read_timeout(timeout).expect("set timeout");
-        stream.write_all(sent.as_bytes()).expect("write to socket");
-        if sent == get {
+        stream.write_all(request_text.as_bytes()).expect("write to socket");
+        if request_text == get {
             let response = read_response_head(&mut stream);
             assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         }
@@ -218,12 +220,12 @@ fn idle_connections_are_closed() {
         // Blocks until the node closes the connection.
         stream.read_to_end(&mut rest).expect("the connection closes cleanly");
         let idle_ms = now_ms() - start_ms;
-        assert!(idle_ms >= MIN_IDLE_TIME.as_millis(), "{sent:?}: {idle_ms} ms");
+        assert!(idle_ms >= MIN_IDLE_TIME.as_millis(), "{request_text:?}: {idle_ms} ms");
     };
     std::thread::scope(|scope| {
-        for sent in ["", "GET /healthz HT", get] {
+        for request_text in ["", "GET /healthz HT", get] {
             let assert_closed_when_idle = &assert_closed_when_idle;
-            scope.spawn(move || assert_closed_when_idle(sent));
+            scope.spawn(move || assert_closed_when_idle(request_text));
         }
     });
 }
@@ -272,6 +274,7 @@ fn concurrent_reads_of_large_item_use_bounded_memory() {
         });
     }
     let growth_mib = peak_mib(cluster.nodes[0].pid()) - before;
-    // Without queueing, these reads use 630 MiB, even in a release build.
+    // Check that memory stays bounded: if the node did not queue large reads, they would use 630
+    // MiB, even in a release build.
     assert!(growth_mib < 400, "{READER_COUNT} readers took {growth_mib} MiB");
 }

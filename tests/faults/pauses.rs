@@ -42,8 +42,8 @@ fn count_down_transitions(cluster: &Cluster, observers: &[usize], action: impl F
     down_transitions.into_inner()
 }
 
-/// A busy machine can stretch the pause into a real failure, so CI relies on the failure detector's
-/// tests in virtual time instead.
+/// A two-second process pause must not trigger the failure detector. Not run in CI, because a busy
+/// machine can stretch the pause into a real failure.
 #[test]
 #[ignore = "long tier"]
 fn short_pause_does_not_mark_node_down() {
@@ -66,16 +66,16 @@ fn short_pause_does_not_mark_node_down() {
 fn node_resumed_after_long_pause_loses_no_writes() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
     let history = run_workload(&cluster, |progress| {
-        for paused in 0..2 {
+        for paused_index in 0..2 {
             progress.wait_for(OPS_BETWEEN_FAULTS);
-            cluster.nodes[paused].pause();
+            cluster.nodes[paused_index].pause();
             // The other nodes detect the failure and continue without the paused node.
-            for other in (0..3).filter(|other| *other != paused) {
-                cluster.wait_for_peer_status(other, paused, false);
+            for other in (0..3).filter(|other| *other != paused_index) {
+                cluster.wait_for_peer_status(other, paused_index, false);
             }
             progress.wait_for(OPS_BETWEEN_FAULTS);
-            cluster.nodes[paused].resume();
-            cluster.wait_for_peer_status(2, paused, true);
+            cluster.nodes[paused_index].resume();
+            cluster.wait_for_peer_status(2, paused_index, true);
         }
         progress.wait_for(OPS_BETWEEN_FAULTS);
     });
@@ -100,7 +100,7 @@ fn slow_node_does_not_reduce_availability() {
         }
         progress.wait_for(OPS_BETWEEN_FAULTS);
     });
-    let (_, available) = history.availability();
-    assert!(available > 0.95, "{available}: {:?}", history.operation_counts);
+    let (_, success_ratio) = history.availability();
+    assert!(success_ratio > 0.95, "{success_ratio}: {:?}", history.operation_counts);
     converge_and_check("a slow node", &cluster, &history);
 }

@@ -21,7 +21,8 @@ const BACKING_SIZE_OPTION: &str = "size=96m";
 /// Number of image blocks to preallocate for the journal and metadata, so that only data writes
 /// fail.
 const PREALLOCATED_BLOCKS_ARG: &str = "count=4300";
-/// Values span many pages, so that they are written back to the disk promptly.
+/// Size of each test value. Spans many pages, so that the kernel writes the value back to the disk
+/// promptly.
 const VALUE_BYTES: usize = 100_000;
 
 /// Runs a command that must succeed and returns its trimmed stdout.
@@ -116,18 +117,19 @@ fn writes_acknowledged_after_failed_fsync_survive_power_loss() {
         node.has_exited() || node.readiness_error().is_none()
     });
     if !node.is_started() {
-        // Linux 7.3 fails reads of blocks whose write failed, until the file system is remounted.
+        // Remount the file system and restart the node: until a remount, Linux 7.3 fails reads of
+        // blocks whose write failed.
         let log = node.log_text();
         assert!(log.contains("Input/output error"), "{log}");
         run_command("umount", &[&mount_point]);
         mount_image(&image, &mount_point);
         cluster.restart(0);
     }
-    let mut acknowledged = BTreeMap::new();
+    let mut acknowledged_writes = BTreeMap::new();
     for number in 0..8 {
         let (path, value) = (item_url("raw", format!("after{number}")), format!("v{number}"));
         node.http().put(&path, value.clone()).assert_status(204);
-        acknowledged.insert(path, value);
+        acknowledged_writes.insert(path, value);
     }
     // Simulate the power failure: restart from a copy of the image as it is now.
     let crash_image = text(&cluster.dir().join("left"));
@@ -136,7 +138,7 @@ fn writes_acknowledged_after_failed_fsync_survive_power_loss() {
     run_command("umount", &[&mount_point]);
     mount_image(&crash_image, &mount_point);
     cluster.restart(0);
-    for (path, value) in &acknowledged {
+    for (path, value) in &acknowledged_writes {
         assert_eq!(&node.http().get(path).assert_status(200).text(), value, "{path}");
     }
     let first = node.http().get(&item_url("raw", "before0")).assert_status(200);

@@ -20,9 +20,9 @@ const FAIL_SYNC_SLOT: u64 = 8;
 const NO_SPACE_SLOT: u64 = 16;
 
 /// Compiles the shim once and returns the library's path, or the compiler error.
-fn library() -> Result<&'static Path, &'static str> {
+fn shim_library_path() -> Result<&'static Path, &'static str> {
     static LIBRARY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let compiled = LIBRARY.get_or_init(|| {
+    let compile_result = LIBRARY.get_or_init(|| {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
         // Compile to a temporary name and rename, so that concurrent test binaries never load a
         // partial file.
@@ -40,12 +40,12 @@ fn library() -> Result<&'static Path, &'static str> {
         fs::rename(&temp_path, &library).map_err(|error| error.to_string())?;
         Ok(library)
     });
-    compiled.as_deref().map_err(String::as_str)
+    compile_result.as_deref().map_err(String::as_str)
 }
 
 /// Returns true if the shim can be built on this machine, and reports a skip otherwise.
 pub fn shim_available() -> bool {
-    match library() {
+    match shim_library_path() {
         Ok(_) => true,
         Err(reason) => {
             report_skipped(reason);
@@ -78,13 +78,13 @@ impl FaultShim {
             .expect("a file");
         file.set_len(24).expect("resize control file");
         let shim = FaultShim { file, path };
-        node.set_launch(shim.launch(wrapper));
+        node.set_launch(shim.launch_options(wrapper));
         shim
     }
 
-    fn launch(&self, wrapper: Vec<String>) -> LaunchOptions {
+    fn launch_options(&self, wrapper: Vec<String>) -> LaunchOptions {
         let text = |path: &Path| path.to_str().expect("a UTF-8 path").to_owned();
-        let library = library().expect("the shim is available");
+        let library = shim_library_path().expect("the shim is available");
         LaunchOptions {
             wrapper,
             env: vec![

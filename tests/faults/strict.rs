@@ -38,8 +38,8 @@ const ITEM_COUNT: u64 = 3;
 /// Client-side timeout, which is longer than the server-side `timeout_ms`.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(4);
 const TIMEOUT_PARAM: &str = "timeout_ms=2500";
-/// Number of requests that must complete during each fault that leaves a majority, and again after
-/// it.
+/// Number of client requests that must complete while a fault is active, and again after the fault
+/// is healed.
 const OPS_BETWEEN_FAULTS: usize = 40;
 
 /// State shared by all client threads in a round.
@@ -80,7 +80,7 @@ struct Client<'s> {
     histories: Histories,
 }
 
-fn version(reply: &Reply) -> Option<Version> {
+fn item_version(reply: &Reply) -> Option<Version> {
     let version = reply.header("kinfold-version")?;
     Some(Version(version.parse().expect("an integer")))
 }
@@ -91,7 +91,7 @@ fn classify_response(
     operation: &RegisterRequest,
     reply: &Reply,
 ) -> (Option<RegisterResponse>, bool) {
-    let response_version = || version(reply).expect("the response has a version");
+    let response_version = || item_version(reply).expect("the response has a version");
     let outcome = match (operation, reply.status.as_u16()) {
         (RegisterRequest::Get, 200) => {
             RegisterResponse::Item(Some((response_version(), reply.body.clone())))
@@ -105,11 +105,12 @@ fn classify_response(
         }
         (_, 404) => RegisterResponse::Write(WriteOutcome::NotFound),
         (_, 412) => {
-            RegisterResponse::Write(WriteOutcome::ConditionFailed { version: version(reply) })
+            RegisterResponse::Write(WriteOutcome::ConditionFailed { version: item_version(reply) })
         }
         (_, 503) => return (None, reply.text().contains(r#""stored":"no""#)),
         (_, 504) => return (None, false),
-        // After a clock jump, the node may consider the request too old to deduplicate.
+        // Treat the outcome as unknown: after a clock jump, the node may consider the request too
+        // old to deduplicate.
         (_, 409) if reply.text().contains("outcome_forgotten") => return (None, false),
         // The leader's disk is full and no new leader has been elected yet.
         (_, 507) => return (None, reply.text().contains(r#""stored":"no""#)),
@@ -189,7 +190,7 @@ impl Client<'_> {
     }
 
     fn record_version(&mut self, key: &str, reply: &Reply) {
-        if let (Some(version), Some(etag)) = (version(reply), reply.header("etag")) {
+        if let (Some(version), Some(etag)) = (item_version(reply), reply.header("etag")) {
             self.last_seen_versions.insert(key.to_owned(), (version, etag.to_owned()));
         }
     }
@@ -264,8 +265,9 @@ fn run_round(injector: &mut FaultInjector<'_>, round: u64, schedule: &[Fault]) -
 /// Returns an error naming the first item whose history is not linearizable.
 fn check_linearizability(histories: &Histories) -> Result<(), String> {
     histories.iter().try_for_each(|(key, operations)| {
-        let unknown = operations.iter().filter(|operation| operation.response.is_none()).count();
-        println!("{key}: {} operations, {unknown} unknown", operations.len());
+        let indeterminate_count =
+            operations.iter().filter(|operation| operation.response.is_none()).count();
+        println!("{key}: {} operations, {indeterminate_count} unknown", operations.len());
         check(operations).map_err(|violation| format!("item {key}: {violation}"))
     })
 }
@@ -305,7 +307,8 @@ fn strict_tables_are_linearizable_under_faults() {
 #[test]
 fn checker_detects_acknowledged_uncommitted_write() {
     const TEST_NAME: &str = "strict::checker_detects_acknowledged_uncommitted_write";
-    /// Roughly one partition in three isolates a leader that has a write in flight.
+    /// Maximum number of network partitions to try. About one in three isolates a leader that has a
+    /// write in flight.
     const MAX_PARTITION_ATTEMPTS: u64 = 100;
     if !planted_bugs::ARE_COMPILED_IN {
         return report_skipped("planted bugs need debug assertions");

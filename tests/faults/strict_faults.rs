@@ -72,7 +72,8 @@ const OVERLAP_FAULTS: [Fault; 4] =
 pub struct FaultInjector<'c> {
     pub cluster: &'c Cluster,
     network: TestNetwork,
-    /// One fault shim per node. Empty if the shim cannot be built on this machine.
+    /// One `LD_PRELOAD` clock and disk fault injector per node. Empty if the library cannot be
+    /// built on this machine.
     shims: Vec<FaultShim>,
     pub rng: SeededRng,
 }

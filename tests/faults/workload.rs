@@ -42,13 +42,13 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(4);
 const TIMEOUT_PARAM: &str = "timeout_ms=2500";
 const CLIENT_COUNT: usize = 4;
 const ITEMS_PER_TABLE: usize = 2;
-/// Clients move to a new item after adding this many elements. Replication sends full states, and
-/// these tests are not about large items.
+/// Clients move to a new item after adding this many elements. This keeps items small, because
+/// replication sends an item's full state.
 const ELEMENTS_PER_ITEM: usize = 150;
 
 /// Lets the fault-injecting thread wait for clients to make progress.
 pub struct WorkloadProgress<'w> {
-    acknowledged: &'w AtomicUsize,
+    success_count: &'w AtomicUsize,
     client_panicked: &'w AtomicBool,
 }
 
@@ -56,10 +56,10 @@ impl WorkloadProgress<'_> {
     /// Waits until the given number of additional operations has succeeded.
     #[track_caller]
     pub fn wait_for(&self, operation_count: usize) {
-        let target = self.acknowledged.load(Ordering::Relaxed) + operation_count;
+        let target = self.success_count.load(Ordering::Relaxed) + operation_count;
         wait_until("operations succeed", || {
             assert!(!self.client_panicked.load(Ordering::Relaxed), "a client panicked");
-            self.acknowledged.load(Ordering::Relaxed) >= target
+            self.success_count.load(Ordering::Relaxed) >= target
         });
     }
 }
@@ -75,7 +75,7 @@ pub fn run_workload_with_prefix(
     cluster: &Cluster,
     inject_faults: impl FnOnce(&WorkloadProgress),
 ) -> History {
-    let (acknowledged, client_panicked) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let (success_count, client_panicked) = (AtomicUsize::new(0), AtomicBool::new(false));
     let stop = AtomicBool::new(false);
     let clock = SystemClock::new();
     thread::scope(|scope| {
@@ -91,7 +91,7 @@ pub fn run_workload_with_prefix(
                         .collect(),
                     current_node: id % cluster.nodes.len(),
                     clock: &clock,
-                    acknowledged: &acknowledged,
+                    success_count: &success_count,
                     history: History::default(),
                     registers: BTreeMap::new(),
                 };
@@ -105,7 +105,7 @@ pub fn run_workload_with_prefix(
         // The guard stops the clients even if `inject_faults` panics.
         let stop_guard = StopGuard(&stop);
         inject_faults(&WorkloadProgress {
-            acknowledged: &acknowledged,
+            success_count: &success_count,
             client_panicked: &client_panicked,
         });
         drop(stop_guard);
@@ -149,7 +149,7 @@ struct Client<'w> {
     nodes: Vec<HttpClient>,
     current_node: usize,
     clock: &'w SystemClock,
-    acknowledged: &'w AtomicUsize,
+    success_count: &'w AtomicUsize,
     history: History,
     registers: BTreeMap<String, RegisterContext>,
 }
@@ -209,7 +209,7 @@ impl Client<'_> {
         let counts = self.history.operation_counts.entry(kind).or_default();
         if outcome == WriteOutcome::Acknowledged {
             counts.0 += 1;
-            self.acknowledged.fetch_add(1, Ordering::Relaxed);
+            self.success_count.fetch_add(1, Ordering::Relaxed);
         } else {
             counts.1 += 1;
             self.current_node = (self.current_node + 1) % self.nodes.len();

@@ -51,7 +51,8 @@ thread_local! {
 }
 
 fn record_allocation(bytes: usize) {
-    // An exiting thread may allocate after its thread-locals are destroyed; that is not counted.
+    // Use `try_with` and skip counting on failure: an exiting thread may allocate after its
+    // thread-locals are destroyed.
     let allocated = ALLOCATED_BYTES.try_with(|allocated| {
         allocated.set(allocated.get().wrapping_add(bytes));
         allocated.get()
@@ -157,8 +158,8 @@ impl Mutator {
             1 if position < bytes.len() => bytes[position] = self.rng.next_u64() as u8,
             2 => bytes.insert(position, self.rng.next_u64() as u8),
             3 => {
-                let cut = self.random_range(bytes.len());
-                bytes.drain(cut);
+                let removed_range = self.random_range(bytes.len());
+                bytes.drain(removed_range);
             }
             4 => {
                 let duplicate = self.random_range(bytes.len());
@@ -169,8 +170,8 @@ impl Mutator {
                 let other = self.random_index(self.corpus.len());
                 let piece = self.random_range(self.corpus[other].len());
                 let piece = self.corpus[other][piece].to_vec();
-                let replaced = self.random_range(bytes.len());
-                bytes.splice(replaced, piece);
+                let replaced_range = self.random_range(bytes.len());
+                bytes.splice(replaced_range, piece);
             }
             6 => bytes.truncate(position),
             7 => {
@@ -186,7 +187,8 @@ impl Mutator {
     }
 
     fn add_to_corpus(&mut self, bytes: Vec<u8>) {
-        // Inputs much longer than any seed are unlikely to reach new code.
+        // Size limit for inputs added to the corpus: inputs much longer than any seed are unlikely
+        // to reach new code.
         const MAX_CORPUS_INPUT_BYTES: usize = 4 << 10;
         if bytes.len() > MAX_CORPUS_INPUT_BYTES {
             return;
@@ -230,35 +232,39 @@ fn fuzz<T: PartialEq + Debug>(
         assert!(decode(&add_framing(bytes)).is_some(), "{target}: a seed input was rejected");
     }
     let mut mutator = Mutator::new(seed, seed_inputs);
-    let (mut decoded, mut max_excess) = (0u64, 0usize);
+    let (mut decoded_count, mut max_excess) = (0u64, 0usize);
     let mut max_per_byte = 0;
     for case in 0..cases {
         let bytes = mutator.next_input();
-        let framed = add_framing(&bytes);
+        let framed_input = add_framing(&bytes);
         let describe_case =
-            || format!("{target}, seed {seed}, case {case}: {}", framed.escape_ascii());
-        let run = || measure_peak_memory(|| decode(&framed));
-        let (outcome, peak) = catch_unwind(AssertUnwindSafe(run))
+            || format!("{target}, seed {seed}, case {case}: {}", framed_input.escape_ascii());
+        let run = || measure_peak_memory(|| decode(&framed_input));
+        let (outcome, peak_bytes) = catch_unwind(AssertUnwindSafe(run))
             .unwrap_or_else(|_| panic!("the decoder panicked: {}", describe_case()));
-        let allowed = bound.per_byte * framed.len() + bound.constant;
-        assert!(peak <= allowed, "{peak} bytes allocated, {allowed} allowed: {}", describe_case());
-        max_excess = max_excess.max(peak.saturating_sub(bound.per_byte * framed.len()));
-        if framed.len() > 64 {
-            max_per_byte = max_per_byte.max(peak / framed.len());
+        let allowed_bytes = bound.per_byte * framed_input.len() + bound.constant;
+        assert!(
+            peak_bytes <= allowed_bytes,
+            "{peak_bytes} bytes allocated, {allowed_bytes} allowed: {}",
+            describe_case()
+        );
+        max_excess = max_excess.max(peak_bytes.saturating_sub(bound.per_byte * framed_input.len()));
+        if framed_input.len() > 64 {
+            max_per_byte = max_per_byte.max(peak_bytes / framed_input.len());
         }
         if let Some(value) = outcome {
-            decoded += 1;
+            decoded_count += 1;
             let reencoded = encode(&value);
             assert_eq!(decode(&reencoded).as_ref(), Some(&value), "{}", describe_case());
             mutator.add_to_corpus(bytes);
         }
     }
     assert!(
-        cases < 1_000 || decoded > 0,
-        "{target}: {decoded} of {cases} decoded, so the decoder is barely exercised"
+        cases < 1_000 || decoded_count > 0,
+        "{target}: {decoded_count} of {cases} decoded, so the decoder is barely exercised"
     );
     println!(
-        "{target}: {cases} cases, {decoded} decoded; peak memory at most {max_per_byte} bytes per \
+        "{target}: {cases} cases, {decoded_count} decoded; peak memory at most {max_per_byte} bytes per \
          byte of input, and {max_excess} above the per-byte bound"
     );
 }
@@ -374,10 +380,11 @@ fn identity() -> NodeIdentity {
 }
 
 /// Encodes a membership record in the newest format version.
-fn newest_record(persisted: &MembershipRecord) -> Vec<u8> {
+fn encode_newest_record(membership_record: &MembershipRecord) -> Vec<u8> {
     let mut bytes = vec![u8::try_from(NEWEST).expect("there are few versions")];
     bytes.extend(
-        format::encode(persisted, NEWEST).expect("the newest version can encode every field"),
+        format::encode(membership_record, NEWEST)
+            .expect("the newest version can encode every field"),
     );
     bytes
 }
@@ -524,25 +531,25 @@ fn fuzz_membership_records() {
         "membership records",
         vec![
             record::write_membership(&sample_membership_record()),
-            newest_record(&sample_membership_record()),
+            encode_newest_record(&sample_membership_record()),
         ],
         MemoryBound { per_byte: 80, constant: 16 << 10 },
         <[u8]>::to_vec,
         |bytes| Machine::decode_membership_record(bytes).ok(),
-        |persisted| {
+        |membership_record| {
             // A node must be able to start from any record that decodes.
             let mut rng = SeededRng::from_seed(1);
             let now = Now { wall_us: 1, monotonic_ms: 1 };
             let (_, effects) = Machine::new(
                 identity(),
                 GossipTiming::new(200),
-                Some(persisted.clone()),
+                Some(membership_record.clone()),
                 1,
                 now,
                 Box::new(move || rng.next_u64()),
             );
             drop(effects);
-            newest_record(persisted)
+            encode_newest_record(membership_record)
         },
     );
 }

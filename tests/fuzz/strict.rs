@@ -19,31 +19,32 @@ use serde::de::DeserializeOwned;
 
 use super::{MemoryBound, fuzz, fuzz_frames};
 
-const PINNED_ENCODINGS: &str = include_str!("../../src/core/strict/tests/pins/5.txt");
+const GOLDEN_ENCODINGS: &str = include_str!("../../src/core/strict/tests/pins/5.txt");
 
-/// The bound is high because one input byte can decode to an enum of several hundred bytes, in a
-/// vector whose capacity has just doubled.
+/// Limit on the peak memory of the strict table decoders. High because one input byte can decode to
+/// an enum of several hundred bytes, in a vector whose capacity has just doubled.
 const MEMORY_BOUND: MemoryBound = MemoryBound { per_byte: 512, constant: 16 << 10 };
 
-/// Returns the pinned encodings of the samples with this name, as text.
-fn pinned_texts(name: &str) -> Vec<&'static str> {
-    let lines = PINNED_ENCODINGS.lines().filter_map(|line| line.split_once(": "));
-    let matching = lines.filter(|(label, _)| label.split(' ').next() == Some(name));
-    let texts: Vec<&str> = matching.map(|(_, text)| text).collect();
+/// Returns the encodings that the golden file records for the samples with this name, as text.
+fn golden_encodings_as_text(name: &str) -> Vec<&'static str> {
+    let lines = GOLDEN_ENCODINGS.lines().filter_map(|line| line.split_once(": "));
+    let matching_lines = lines.filter(|(label, _)| label.split(' ').next() == Some(name));
+    let texts: Vec<&str> = matching_lines.map(|(_, text)| text).collect();
     assert!(!texts.is_empty(), "no sample is named {name}");
     texts
 }
 
-/// Returns the pinned encodings of the samples with this name, decoded from hex.
-fn pinned_bytes(name: &str) -> Vec<Vec<u8>> {
+/// Returns the encodings that the golden file records for the samples with this name, decoded from
+/// hex.
+fn golden_encodings_as_bytes(name: &str) -> Vec<Vec<u8>> {
     let decode = |hex: &str| data_encoding::HEXLOWER.decode(hex.as_bytes()).expect("hex");
-    pinned_texts(name).into_iter().map(decode).collect()
+    golden_encodings_as_text(name).into_iter().map(decode).collect()
 }
 
 fn fuzz_type<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str) {
     fuzz(
         name,
-        pinned_bytes(name),
+        golden_encodings_as_bytes(name),
         MEMORY_BOUND,
         <[u8]>::to_vec,
         |bytes| format::decode::<T>(bytes, NEWEST).ok(),
@@ -57,7 +58,8 @@ fn fuzz_raft_and_bootstrap_frames() {
         id: MessageId(1),
         message: format::decode(bytes, NEWEST).expect("a pinned message"),
     };
-    let messages: Vec<Message> = pinned_bytes("group-message").iter().map(message).collect();
+    let messages: Vec<Message> =
+        golden_encodings_as_bytes("group-message").iter().map(message).collect();
     fuzz_frames("strict frames", &messages, MEMORY_BOUND);
 }
 
@@ -88,7 +90,7 @@ fn fuzz_dynamodb_edits() {
     const ITEM: &[u8] = br#"{"pk":{"S":"alice"},"sk":{"N":"1"},"lines":{"M":{"sku":{"L":[]}}}}"#;
     fuzz(
         "edit",
-        pinned_bytes("edit"),
+        golden_encodings_as_bytes("edit"),
         MEMORY_BOUND,
         <[u8]>::to_vec,
         |bytes| {
@@ -102,7 +104,7 @@ fn fuzz_dynamodb_edits() {
 
 #[test]
 fn fuzz_dynamodb_errors() {
-    let texts = pinned_texts("fault").into_iter();
+    let texts = golden_encodings_as_text("fault").into_iter();
     fuzz(
         "fault",
         texts.map(|text| text.as_bytes().to_vec()).collect(),

@@ -3,7 +3,7 @@
 use super::{copy_dir, wait_for_log};
 use crate::common::{Cluster, ClusterConfig, LaunchOptions, Reply, ResponseExt, item_url};
 
-fn version(response: &Reply) -> u64 {
+fn item_version(response: &Reply) -> u64 {
     let version = response.header("kinfold-version").expect("a version");
     version.parse().expect("an integer")
 }
@@ -43,7 +43,8 @@ fn cloned_cluster_is_independent_of_original() {
             assert_eq!(cloned_node.stop().code(), Some(0));
         }
     }
-    // The clone also stays separate once the option is dropped.
+    // The cloned cluster stays separate from the original even when restarted without
+    // `--as-new-cluster`.
     for cloned_node in &clones.nodes {
         cloned_node.set_launch(LaunchOptions::default());
         cloned_node.start();
@@ -64,7 +65,7 @@ fn cloned_strict_tables_work_without_original() {
     let path = |key: usize| format!("{}?timeout_ms=20000", item_url("locks", format!("k{key}")));
     let put =
         |key: usize| cluster.client(key % 3).put(&path(key), format!("v{key}")).assert_status(204);
-    let versions: Vec<u64> = (0..20).map(|key| version(&put(key))).collect();
+    let versions: Vec<u64> = (0..20).map(|key| item_version(&put(key))).collect();
     // Create one clone from a single data directory and one from all three.
     let clones = [1, 3].map(|count| Cluster::prepare(count, ClusterConfig::default()));
     for (index, node) in cluster.nodes.iter().enumerate() {
@@ -90,7 +91,7 @@ fn cloned_strict_tables_work_without_original() {
         for (key, original_version) in versions.iter().enumerate() {
             let read = cloned_cluster.client(last).get(&path(key)).assert_status(200);
             assert_eq!(read.text(), format!("v{key}"));
-            assert!(version(&read) > *original_version);
+            assert!(item_version(&read) > *original_version);
             cloned_cluster.client(0).put(&path(key), "theirs").assert_status(204);
         }
         wait_for_log(
@@ -100,7 +101,7 @@ fn cloned_strict_tables_work_without_original() {
     }
     for (key, original_version) in versions.iter().enumerate() {
         let read = cluster.client(0).get(&path(key)).assert_status(200);
-        assert_eq!((read.text(), version(&read)), (format!("v{key}"), *original_version));
+        assert_eq!((read.text(), item_version(&read)), (format!("v{key}"), *original_version));
     }
 }
 

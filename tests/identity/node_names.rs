@@ -16,7 +16,7 @@ fn new_node_with_duplicate_name_cannot_join() {
     newcomer.start();
     wait_for_readiness_error(newcomer, &cluster.nodes[0].address());
     wait_for_readiness_error(newcomer, "--as-new-cluster");
-    // The duplicate stays excluded while the original restarts, and never becomes a member.
+    // The node with the duplicate name must not join, even while the original node restarts.
     cluster.nodes[0].stop();
     cluster.wait_for_peer_status(1, 0, false);
     cluster.restart(0);
@@ -54,8 +54,8 @@ fn copied_directories_cannot_modify_running_cluster() {
     }
 }
 
-/// The original is paused while its copy starts, so the cluster cannot detect the duplicate at
-/// first.
+/// The original node is paused while a copy of it starts, so the cluster accepts the copy at first.
+/// The copy must step down when the original resumes.
 #[test]
 fn copied_node_yields_when_original_resumes() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));

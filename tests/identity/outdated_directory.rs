@@ -13,19 +13,19 @@ fn write_items(cluster: &Cluster, prefix: &str) {
     }
 }
 
-/// Waits until node 2's heartbeat counter exceeds the value reserved in an earlier copy of its
-/// directory.
+/// Waits until node 2's heartbeat counter exceeds the limit saved in an earlier copy of its data
+/// directory, so that peers can recognise that copy as outdated.
 fn wait_past_reserved_heartbeats(cluster: &Cluster) {
-    let comparisons = || {
+    let root_comparison_count = || {
         let text = cluster.client(2).get("/metrics").assert_status(200).text();
         let line = text.lines().find(|line| line.starts_with("kinfold_exchange_roots_total"));
         let count = line.and_then(|line| line.split_whitespace().last());
         count.and_then(|count| count.parse::<f64>().ok()).expect("a metric value")
     };
-    let before = comparisons();
-    // Use anti-entropy as a clock: about 256 comparisons and 10 heartbeats per second, fewer on a
-    // busy machine.
-    wait_until("time passes", || comparisons() >= before + 3_000.0);
+    let before = root_comparison_count();
+    // Measure elapsed time in Merkle root comparisons: a node does about 256 of them per 10
+    // heartbeats, and both slow down on a busy machine.
+    wait_until("time passes", || root_comparison_count() >= before + 3_000.0);
 }
 
 const TABLE_CONFIG: &str = "exchange_interval = \"1s\"\nreap_after = \"10s\"\n[tables.raw]\n";

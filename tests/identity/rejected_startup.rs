@@ -9,7 +9,7 @@ const TABLE_CONFIG: &str = "[tables.raw]\n";
 /// unchanged.
 #[track_caller]
 fn assert_startup_rejected(node: &Node, expected: &str) {
-    let before = dir_contents(&node.data_dir());
+    let files_before = dir_contents(&node.data_dir());
     for attempt in 0..2 {
         node.start();
         wait_for_readiness_error(node, expected);
@@ -18,10 +18,12 @@ fn assert_startup_rejected(node: &Node, expected: &str) {
             0 => node.kill9(),
             _ => assert_eq!(node.stop().code(), Some(0)),
         }
-        let after = dir_contents(&node.data_dir());
-        let changed = |path: &&std::path::PathBuf| before.get(*path) != after.get(*path);
-        let changed: Vec<_> = before.keys().chain(after.keys()).filter(changed).collect();
-        assert!(changed.is_empty(), "start {attempt} changed {changed:?}");
+        let files_after = dir_contents(&node.data_dir());
+        let changed_paths =
+            |path: &&std::path::PathBuf| files_before.get(*path) != files_after.get(*path);
+        let changed_paths: Vec<_> =
+            files_before.keys().chain(files_after.keys()).filter(changed_paths).collect();
+        assert!(changed_paths.is_empty(), "start {attempt} changed {changed_paths:?}");
     }
 }
 
@@ -61,15 +63,15 @@ fn start_with_wrong_name_leaves_data_intact() {
 #[test]
 fn node_removed_while_down_cannot_rejoin() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    let removed = &cluster.nodes[2];
-    removed.stop();
+    let removed_node = &cluster.nodes[2];
+    removed_node.stop();
     cluster.wait_for_peer_status(0, 2, false);
     cluster.client(0).delete("/v1/cluster/members/c").assert_status(202);
     wait_until("both remaining nodes see the removal", || {
         let members = [&cluster.nodes[0], &cluster.nodes[1]].map(Node::members);
         members == [["a", "b"], ["a", "b"]]
     });
-    assert_startup_rejected(removed, "was removed from the cluster");
+    assert_startup_rejected(removed_node, "was removed from the cluster");
 }
 
 #[test]

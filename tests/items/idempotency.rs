@@ -91,20 +91,20 @@ fn send_with_retries(node: &HttpClient, request: impl Fn() -> Request) -> Reply 
 /// the same item through `nodes` in rotation.
 fn prepare_retry_cases(cluster: &Cluster, name: &str, nodes: &[usize]) -> Vec<RetryCase> {
     let client_for = |index: usize| cluster.client(nodes[index % nodes.len()]);
-    let mut sent = Vec::new();
+    let mut initial_requests = Vec::new();
     for table in ["raw", "profiles"] {
         let path = item_url(table, format!("{name}-put"));
         let request_path = path.clone();
         let request = move || with_idempotency_key(Request::put(&request_path, "old"), "lost");
-        sent.push((path, Box::new(request) as Box<dyn Fn() -> Request>));
+        initial_requests.push((path, Box::new(request) as Box<dyn Fn() -> Request>));
         let path = item_url(table, format!("{name}-delete"));
-        let older = || with_idempotency_key(Request::put(&path, "older"), "older");
-        send_with_retries(client_for(0), older).assert_status(204);
+        let initial_put = || with_idempotency_key(Request::put(&path, "older"), "older");
+        send_with_retries(client_for(0), initial_put).assert_status(204);
         let request_path = path.clone();
         let request = move || with_idempotency_key(Request::delete(&request_path), "lost");
-        sent.push((path, Box::new(request)));
+        initial_requests.push((path, Box::new(request)));
     }
-    let mut cases: Vec<RetryCase> = sent
+    let mut cases: Vec<RetryCase> = initial_requests
         .into_iter()
         .map(|(path, request)| {
             let mut token =
@@ -155,14 +155,16 @@ impl RetryCase {
 #[test]
 fn late_retry_is_deduplicated_across_restarts() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    let sent = prepare_retry_cases(&cluster, "killed", &[0, 1, 2]);
+    let retry_cases = prepare_retry_cases(&cluster, "killed", &[0, 1, 2]);
     for (index, node) in cluster.nodes.iter().enumerate() {
-        sent.iter().for_each(|sent| sent.assert_retry_is_noop(&cluster, index));
+        retry_cases
+            .iter()
+            .for_each(|retry_cases| retry_cases.assert_retry_is_noop(&cluster, index));
         node.kill9();
         node.start();
         assert!(cluster.wait_healthy(), "another process took a node's port");
     }
-    sent.iter().for_each(|sent| sent.assert_retry_is_noop(&cluster, 0));
+    retry_cases.iter().for_each(|retry_cases| retry_cases.assert_retry_is_noop(&cluster, 0));
 }
 
 #[test]
@@ -171,11 +173,13 @@ fn node_that_was_down_deduplicates_writes_it_missed() {
     for down_node in 0..3 {
         let others: Vec<usize> = (0..3).filter(|index| *index != down_node).collect();
         cluster.nodes[down_node].kill9();
-        let sent = prepare_retry_cases(&cluster, &format!("away-{down_node}"), &others);
+        let retry_cases = prepare_retry_cases(&cluster, &format!("away-{down_node}"), &others);
         cluster.nodes[down_node].start();
         assert!(cluster.wait_healthy(), "another process took a node's port");
         others.iter().for_each(|index| cluster.nodes[*index].wait_ready());
         cluster.wait_no_hints();
-        sent.iter().for_each(|sent| sent.assert_retry_is_noop(&cluster, down_node));
+        retry_cases
+            .iter()
+            .for_each(|retry_cases| retry_cases.assert_retry_is_noop(&cluster, down_node));
     }
 }

@@ -49,14 +49,15 @@ fn causal_context_determines_which_siblings_are_superseded() {
     cluster.client(0).put_with_context(&path, "late", &first_context).assert_status(204);
     assert_eq!(values(&cluster.client(1).siblings(&path)), [&b"blind"[..], b"late", b"second"]);
 
-    // The context returned by a write covers that write and the context that it was sent with.
+    // The causal context returned by a write covers only that write and the context sent with it,
+    // so the other siblings remain.
     cluster.client(1).put_with_context(&path, "third", &second_context).assert_status(204);
     assert_eq!(values(&cluster.client(2).siblings(&path)), [&b"blind"[..], b"late", b"third"]);
 
     // The context returned by a read covers all returned siblings.
     let read_context = cluster.client(0).get(&path).assert_status(300).context_token();
     let resolve_url = format!("{path}?w=all&quorum=strict");
-    let resolved = cluster
+    let resolve_response = cluster
         .client(1)
         .put_with_context(&resolve_url, "settled", &read_context)
         .assert_status(204);
@@ -64,7 +65,7 @@ fn causal_context_determines_which_siblings_are_superseded() {
     let reads: Vec<Reply> = reads.map(|read| read.assert_status(200)).collect();
     for read in &reads {
         assert_eq!(read.text(), "settled");
-        assert_eq!(read.context_token(), resolved.context_token());
+        assert_eq!(read.context_token(), resolve_response.context_token());
         assert_eq!(read.header("etag"), reads[0].header("etag"));
     }
 }

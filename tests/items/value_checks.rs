@@ -11,8 +11,8 @@ fn patch_table(cluster: &Cluster, definition: &str) -> Reply {
     cluster.client(1).send(change).assert_status(200)
 }
 
-/// Waits until every node reports this `check_values` setting. Release 0.1 does not support it, so
-/// it only takes effect once all members' versions are known.
+/// Waits until every node reports the given `check_values` setting. Release 0.1 lacks the setting,
+/// so nodes apply it only once they know every member's software version.
 fn wait_for_check_values(cluster: &Cluster, enabled: bool) {
     for node in &cluster.nodes {
         eventually(&format!("node {} has check_values = {enabled}", node.name), || {

@@ -57,14 +57,14 @@ fn dev_cluster_merges_a_basket_and_removes_its_data_on_exit() {
         .expect("run kinfold");
     kill_on_exit(&child);
     let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-    let ready = lines.next().expect("a line").expect("UTF-8");
-    let ready: Value = serde_json::from_str(&ready).expect("JSON");
+    let startup_info = lines.next().expect("a line").expect("UTF-8");
+    let startup_info: Value = serde_json::from_str(&startup_info).expect("JSON");
     let client =
         |node: &Value| HttpClient::new(&[node["endpoint"].as_str().expect("a URL").to_owned()]);
     let nodes: Vec<HttpClient> =
-        ready["nodes"].as_array().expect("nodes").iter().map(client).collect();
+        startup_info["nodes"].as_array().expect("nodes").iter().map(client).collect();
     assert_eq!(nodes.len(), 3);
-    let data_dir = Path::new(ready["data_dir"].as_str().expect("a path"));
+    let data_dir = Path::new(startup_info["data_dir"].as_str().expect("a path"));
     assert!(data_dir.starts_with(dir.path()) && data_dir.exists());
 
     // These requests are the examples from the README and the introductory docs.
@@ -118,8 +118,8 @@ fn configured_write_quorum_determines_availability() {
         Cluster::start(3, ClusterConfig::from_toml("[tables.majority]\n[tables.all]\nw = 3\n"));
     cluster.nodes[2].kill9();
     cluster.wait_for_peer_status(0, 2, false);
-    let rejected = cluster.client(0).put(&item_url("all", "k"), "v");
-    assert!(matches!(rejected.status.as_u16(), 503 | 504), "{rejected:?}");
+    let rejection = cluster.client(0).put(&item_url("all", "k"), "v");
+    assert!(matches!(rejection.status.as_u16(), 503 | 504), "{rejection:?}");
     cluster.client(0).put(&item_url("majority", "k"), "v").assert_status(204);
 
     // After hinted handoff, the restarted node serves the write alone.

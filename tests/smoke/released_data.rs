@@ -123,14 +123,14 @@ fn assert_matches_release(cluster: &Cluster, expected: &Value) {
         let http = node.http();
         let mut mismatches = Vec::new();
         for (path, expected) in items {
-            // Skip `r=1` for items that some replica was still missing (as pending hints) when the
-            // release stopped.
-            let is_everywhere = match expected_everywhere {
-                Some(everywhere) => everywhere.contains(&json!(path)),
+            // Skip the `r=1` read for items that had not reached every replica when the old
+            // release's data was archived.
+            let is_fully_replicated = match expected_everywhere {
+                Some(fully_replicated_paths) => fully_replicated_paths.contains(&json!(path)),
                 None => true,
             };
             let queries = ["", "?r=all", "?r=1"];
-            for query in &queries[..2 + usize::from(is_everywhere)] {
+            for query in &queries[..2 + usize::from(is_fully_replicated)] {
                 // Retry on 503: just after startup, a peer may not respond in time.
                 let actual = eventually("the item can be read", || {
                     let response = http.get(&format!("/v1/tables/{path}{query}"));
@@ -179,9 +179,10 @@ fn assert_matches_release(cluster: &Cluster, expected: &Value) {
         expected_modules.sort_by_key(Value::to_string);
         expected_modules.dedup();
         assert_eq!(names(&reconcilers["reconcilers"], "name"), expected_modules);
-        let uploaded = http.get(&format!("/v1/reconcilers/{UPLOADED_MODULE}")).assert_status(200);
+        let uploaded_module =
+            http.get(&format!("/v1/reconcilers/{UPLOADED_MODULE}")).assert_status(200);
         assert_eq!(
-            uploaded.json_body()["digest"],
+            uploaded_module.json_body()["digest"],
             format!("sha256:{}", stored_module_digest(&node.data_dir()))
         );
     }
@@ -205,31 +206,32 @@ fn recorded_context<'e>(expected: &'e Value, item: &str) -> (String, &'e str) {
 /// Checks that an old release's context tokens supersede exactly the writes that they covered when
 /// issued.
 fn check_old_context_tokens(cluster: &Cluster, expected: &Value) {
-    // This item has siblings, including a tombstone.
-    let (conflict, token) = recorded_context(expected, "raw/items/k0");
-    cluster.client(0).put_with_context(&conflict, "settled", token).assert_status(204);
-    assert_eq!(cluster.client(1).get(&conflict).assert_status(200).text(), "settled");
-    cluster.client(1).put_with_context(&conflict, "later", token).assert_status(204);
-    let siblings = cluster.client(2).get(&conflict).assert_status(300).siblings();
+    // Overwrite an item that has siblings, including a tombstone, using the old release's context
+    // token.
+    let (conflict_path, token) = recorded_context(expected, "raw/items/k0");
+    cluster.client(0).put_with_context(&conflict_path, "settled", token).assert_status(204);
+    assert_eq!(cluster.client(1).get(&conflict_path).assert_status(200).text(), "settled");
+    cluster.client(1).put_with_context(&conflict_path, "later", token).assert_status(204);
+    let siblings = cluster.client(2).get(&conflict_path).assert_status(300).siblings();
     let siblings: Vec<_> = siblings.into_iter().filter_map(|sibling| sibling.value).collect();
     assert_eq!(siblings, [b"later".to_vec(), b"settled".to_vec()]);
 
-    let (value, token) = recorded_context(expected, "raw/items/k1");
+    let (value_path, token) = recorded_context(expected, "raw/items/k1");
     let delete = |http: &crate::common::HttpClient| {
-        let request = Request::delete(&value);
+        let request = Request::delete(&value_path);
         http.send(request.context(token).expect("a token")).assert_status(204);
     };
     delete(cluster.client(2));
-    cluster.client(0).get(&value).assert_error(404, "not_found");
+    cluster.client(0).get(&value_path).assert_error(404, "not_found");
 
-    let (deleted, token) = recorded_context(expected, "raw/items/k14");
-    cluster.client(1).get(&deleted).assert_error(404, "not_found");
-    cluster.client(1).put_with_context(&deleted, "recreated", token).assert_status(204);
-    assert_eq!(cluster.client(2).get(&deleted).assert_status(200).text(), "recreated");
+    let (deleted_path, token) = recorded_context(expected, "raw/items/k14");
+    cluster.client(1).get(&deleted_path).assert_error(404, "not_found");
+    cluster.client(1).put_with_context(&deleted_path, "recreated", token).assert_status(204);
+    assert_eq!(cluster.client(2).get(&deleted_path).assert_status(200).text(), "recreated");
 
-    let (event, token) = recorded_context(expected, "events/items/user0/0000");
-    cluster.client(0).put_with_context(&event, "again", token).assert_status(204);
-    assert_eq!(cluster.client(1).get(&event).assert_status(200).text(), "again");
+    let (event_path, token) = recorded_context(expected, "events/items/user0/0000");
+    cluster.client(0).put_with_context(&event_path, "again", token).assert_status(204);
+    assert_eq!(cluster.client(1).get(&event_path).assert_status(200).text(), "again");
 }
 
 /// Checks that operations apply correctly to CRDT states written by the old release.
@@ -286,8 +288,8 @@ fn enforce_access(cluster: &Cluster) {
     cluster.nodes.iter().for_each(|node| node.wait_ready());
 }
 
-/// Checks that the recorded requests get the same authorization results. Each is `[key, method,
-/// path, status, code]`.
+/// Checks that requests recorded from the old release get the same authorization results. Each
+/// record is `[access key name, method, path, status, error code]`.
 fn check_old_access_keys(cluster: &Cluster, expected: &Value) {
     let cases = expected["asks"].as_array().expect("requests");
     for (index, case) in cases.iter().enumerate() {
@@ -372,23 +374,23 @@ fn check_recorded_reads(cluster: &Cluster, expected: &Value) {
             let (name, value) = (name.parse().expect("a name"), value.as_str().expect("text"));
             request = request.header(name, value).expect("a header");
         }
-        let recorded = &read["answer"];
+        let recorded_response = &read["answer"];
         for node in &cluster.nodes {
             // Retry while the Raft groups elect leaders after startup.
             let response = eventually("the read is served", || {
                 let response = node.http().send(request.clone());
                 if response.status.is_server_error() { Err(response.text()) } else { Ok(response) }
             });
-            assert_eq!(response.status.as_u16(), recorded["status"], "{path}");
-            for (name, value) in recorded["headers"].as_object().expect("headers") {
+            assert_eq!(response.status.as_u16(), recorded_response["status"], "{path}");
+            for (name, value) in recorded_response["headers"].as_object().expect("headers") {
                 assert_eq!(response.header(name), value.as_str(), "{name} of {path}");
             }
             if response.status == 200 {
                 let mut actual = response.json().unwrap_or_else(|_| json!(response.text()));
-                let mut recorded = recorded["body"].clone();
+                let mut recorded_response = recorded_response["body"].clone();
                 remove_estimates(&mut actual);
-                remove_estimates(&mut recorded);
-                assert_eq!(actual, recorded, "{path} {body}");
+                remove_estimates(&mut recorded_response);
+                assert_eq!(actual, recorded_response, "{path} {body}");
             }
         }
     }
@@ -421,7 +423,8 @@ fn check_old_cursors(cluster: &Cluster, expected: &Value) {
     }
 }
 
-/// Checks that strict tables accept writes that depend on the stored versions and states.
+/// Checks that strict tables accept a conditional write with the old release's ETag, and an
+/// operation on the old release's counter state.
 fn check_strict_writes(cluster: &Cluster, expected: &Value) {
     let path = "/v1/tables/names/items/n1";
     let mut reads = expected["reads"].as_array().expect("reads").iter();
@@ -458,11 +461,12 @@ fn data_from_0_3_is_fully_readable() {
     check_old_access_keys(&cluster, &expected);
 }
 
-/// Restores a strict table from the release's backup file, with the value from before the last write.
+/// Restores a strict table from the old release's backup file, and checks that an item has its
+/// backed-up value.
 fn check_old_backup(cluster: &Cluster) {
     let file = cluster.dir().join("released/all.backup");
     let file = file.to_str().expect("a UTF-8 path");
     crate::run_cli(cluster, &["restore", file, "--table", "names", "--as", "restored"]);
-    let restored = cluster.client(0).get("/v1/tables/restored/items/n1").assert_status(200);
-    assert_eq!(restored.text(), "user 1");
+    let restored_item = cluster.client(0).get("/v1/tables/restored/items/n1").assert_status(200);
+    assert_eq!(restored_item.text(), "user 1");
 }

@@ -69,12 +69,12 @@ fn subcommands(help: &str) -> impl Iterator<Item = &str> {
 /// Returns the flags of every CLI command, and all environment variables.
 fn cli_surface() -> (Value, Value) {
     let (mut commands, mut env_vars) = (BTreeMap::new(), BTreeSet::new());
-    let mut pending = vec![String::new()];
-    while let Some(name) = pending.pop() {
+    let mut unvisited_commands = vec![String::new()];
+    while let Some(name) = unvisited_commands.pop() {
         let help = help(&name.split_whitespace().collect::<Vec<_>>());
         let child_command = subcommands(&help)
             .map(|child_command| format!("{name} {child_command}").trim().to_owned());
-        pending.extend(child_command);
+        unvisited_commands.extend(child_command);
         env_vars.extend(variables(&help).map(str::to_owned));
         commands.insert(name, json!(flags(&help)));
     }
@@ -85,11 +85,11 @@ fn cli_surface() -> (Value, Value) {
 fn routes(http: &HttpClient) -> Value {
     let openapi = http.get("/openapi.json").assert_status(200).json_body();
     let name = |parameter: &Value| {
-        let inline = match parameter["$ref"].as_str() {
+        let resolved_parameter = match parameter["$ref"].as_str() {
             Some(reference) => openapi.pointer(reference.trim_start_matches('#')),
             None => Some(parameter),
         };
-        inline.expect("a parameter")["name"].clone()
+        resolved_parameter.expect("a parameter")["name"].clone()
     };
     let names = |object: &Value| -> Vec<Value> {
         let parameters = object["parameters"].as_array();
@@ -147,8 +147,8 @@ fn surface_entries(surface: &Value) -> BTreeSet<String> {
 
 #[test]
 fn public_interface_is_backward_compatible() {
-    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/0.1");
-    let read = |name: &str| fs::read_to_string(released.join(name)).expect("a file of 0.1");
+    let release_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/0.1");
+    let read = |name: &str| fs::read_to_string(release_dir.join(name)).expect("a file of 0.1");
 
     let cluster = Cluster::prepare(1, ClusterConfig::default());
     let node = &cluster.nodes[0];
@@ -180,20 +180,21 @@ fn public_interface_is_backward_compatible() {
     let text = serde_json::to_string_pretty(&surface).expect("JSON") + "\n";
     fs::write(output_path, text).expect("a file");
 
-    let current = surface_entries(&surface);
-    let mut removed = BTreeSet::new();
+    let current_entries = surface_entries(&surface);
+    let mut removed_entries = BTreeSet::new();
     for release in ["0.1", "0.2", "0.3"] {
-        let path = released.with_file_name(release).join("surface.json");
-        let previous = fs::read_to_string(path).expect("a surface");
-        let previous = surface_entries(&serde_json::from_str(&previous).expect("JSON"));
-        removed.extend(previous.difference(&current).cloned());
+        let path = release_dir.with_file_name(release).join("surface.json");
+        let previous_surface = fs::read_to_string(path).expect("a surface");
+        let previous_surface =
+            surface_entries(&serde_json::from_str(&previous_surface).expect("JSON"));
+        removed_entries.extend(previous_surface.difference(&current_entries).cloned());
     }
-    let removed: BTreeSet<&str> = removed.iter().map(String::as_str).collect();
-    let intentional: BTreeSet<&str> =
+    let removed_entries: BTreeSet<&str> = removed_entries.iter().map(String::as_str).collect();
+    let intentional_removals: BTreeSet<&str> =
         INTENTIONAL_REMOVALS.iter().map(|(entry, _reason)| *entry).collect();
-    let breaking_changes: Vec<_> = removed.difference(&intentional).collect();
+    let breaking_changes: Vec<_> = removed_entries.difference(&intentional_removals).collect();
     assert!(breaking_changes.is_empty(), "removed since an earlier release: {breaking_changes:#?}");
-    let still_present: Vec<_> = intentional.difference(&removed).collect();
+    let still_present: Vec<_> = intentional_removals.difference(&removed_entries).collect();
     assert!(
         still_present.is_empty(),
         "listed as intentional removals but not removed: {still_present:#?}"

@@ -74,13 +74,13 @@ fn transfers_preserve_total_across_node_failures() {
     let endpoints: Vec<String> = cluster.nodes.iter().map(Node::endpoint).collect();
     let (stop, transfers, snapshots) =
         (AtomicBool::new(false), AtomicUsize::new(0), AtomicUsize::new(0));
-    let committed: Vec<String> = thread::scope(|scope| {
+    let committed_transfers: Vec<String> = thread::scope(|scope| {
         let (stop, transfers, snapshots) = (&stop, &transfers, &snapshots);
         let workers: Vec<_> = (0..WORKER_COUNT)
             .map(|worker| {
                 let client = Client::new(&endpoints.join(",")).expect("a client");
                 scope.spawn(move || {
-                    let mut committed = Vec::new();
+                    let mut committed_transfers = Vec::new();
                     for number in 0.. {
                         if stop.load(Ordering::Relaxed) {
                             break;
@@ -91,13 +91,14 @@ fn transfers_preserve_total_across_node_failures() {
                             [from, (from + 1 + number % (ACCOUNT_COUNT - 1)) % ACCOUNT_COUNT];
                         let work =
                             async |txn: &mut Transaction| transfer(txn, accounts, &name).await;
-                        // The transaction may abort without effect after five conflicts.
+                        // Record only committed transfers: the client gives up on a transaction
+                        // after five conflicts.
                         if runtime().block_on(client.transact(work)).is_ok() {
-                            committed.push(name);
+                            committed_transfers.push(name);
                             transfers.fetch_add(1, Ordering::Relaxed);
                         }
                     }
-                    committed
+                    committed_transfers
                 })
             })
             .collect();
@@ -129,14 +130,14 @@ fn transfers_preserve_total_across_node_failures() {
         }
         drop(stop_guard);
         auditor.join().expect("every snapshot has the right total");
-        let committed =
+        let committed_transfers =
             workers.into_iter().map(|worker| worker.join().expect("the worker did not panic"));
-        committed.flatten().collect()
+        committed_transfers.flatten().collect()
     });
     wait_until("the final snapshot has the right total", || {
         snapshot_total(cluster.client(1)) == Some(INITIAL_BALANCE * ACCOUNT_COUNT as i64)
     });
-    for name in committed {
+    for name in committed_transfers {
         cluster.client(2).get(&item_url("locks", format!("move-{name}"))).assert_status(200);
     }
 }

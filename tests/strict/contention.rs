@@ -46,7 +46,7 @@ fn conditional_create_has_one_winner_despite_node_crash() {
         let (name, winning_response) = winners[0];
         for (_, response) in responses.iter().filter(|(other, _)| other != name) {
             assert_eq!(response.status.as_u16(), 412, "{response:?}");
-            assert_eq!(version(response), version(winning_response));
+            assert_eq!(item_version(response), item_version(winning_response));
         }
         cluster.restart(victim);
         for node in 0..3 {

@@ -22,14 +22,15 @@ fn corrupt_rows_are_repaired_from_replicas() {
     }
     let node = &cluster.nodes[0];
     wait_until("the node has all items", || {
-        let stale = |index| node.http().get(&format!("{}?stale=true", path(index))).status;
-        (0..ITEM_COUNT).all(|index| stale(index) == 200)
+        let stale_read_status =
+            |index| node.http().get(&format!("{}?stale=true", path(index))).status;
+        (0..ITEM_COUNT).all(|index| stale_read_status(index) == 200)
     });
     assert!(node.stop().success());
     let file = node.data_dir().join("strict/items-00.db");
     let db = Connection::open(&file).expect("opens");
-    // Spare the row that registers the table name: clients never read it, so only the background
-    // scan would repair it.
+    // Corrupt every second row, except the internal row that registers the table's name: no client
+    // read would trigger that row's repair.
     let corrupt_sql = "UPDATE items SET row = zeroblob(length(row))
                  WHERE id % 2 = 0 AND instr(key, CAST('locks' AS BLOB)) = 0";
     let count = db.execute(corrupt_sql, []).expect("writes");

@@ -3,14 +3,14 @@
 use kinfold_base::clock::SeededRng;
 use serde_json::{Value, json};
 
-use super::{etag, version};
+use super::{etag, item_version};
 use crate::common::http::with_header;
 use crate::common::{Cluster, ClusterConfig, HttpClient, Reply, Request, ResponseExt, item_url};
 
 const TABLE_CONFIG: &str = "[tables.stock]\nconsistency = \"strict\"\nreconciler = \"counter\"\n\
                      expire_after = \"1h\"\n";
 
-fn operate(node: &HttpClient, path: &str, operation: &Value) -> Reply {
+fn post_operation(node: &HttpClient, path: &str, operation: &Value) -> Reply {
     node.post(&format!("{path}/operations"), operation.to_string())
 }
 
@@ -49,7 +49,7 @@ fn counter_enforces_minimum_and_rejections_change_nothing() {
                 operation["min"] = json!(min);
             }
             let before = observable_state(node, &path);
-            let response = operate(node, &path, &operation);
+            let response = post_operation(node, &path, &operation);
             let sets_below_min = operation_kind == -3 && min < 0 && amount < min;
             if operation_kind == -2 || sets_below_min {
                 response.assert_error(400, "bad_operation");
@@ -74,26 +74,27 @@ fn rejection_has_message_and_is_replayed_on_retry() {
     let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
     let node = cluster.client(0);
     let path = item_url("stock", "lamp");
-    let stocked = operate(node, &path, &json!({"set": 1, "min": 0})).assert_status(200);
+    let restock_response =
+        post_operation(node, &path, &json!({"set": 1, "min": 0})).assert_status(200);
     let buy = |key: &str| {
         let request = Request::new(hyper::Method::POST, format!("{path}/operations"));
         let request = request.body(r#"{"add":-1}"#);
         node.send(with_header(request, "idempotency-key", key))
     };
-    let bought = buy("first").assert_status(200);
-    assert!(version(&bought) > version(&stocked));
-    let rejected = buy("second");
-    let problem = rejected.json_body();
+    let purchase_response = buy("first").assert_status(200);
+    assert!(item_version(&purchase_response) > item_version(&restock_response));
+    let rejection = buy("second");
+    let problem = rejection.json_body();
     assert_eq!(
         (&problem["detail"], &problem["stored"]),
         (&json!("the counter is 0 and would become -1, but it may not go below 0"), &json!("no"))
     );
-    rejected.assert_error(409, "operation_refused");
+    rejection.assert_error(409, "operation_refused");
     // After restocking, both retries still get their original responses.
-    operate(node, &path, &json!({"add": 1})).assert_status(200);
+    post_operation(node, &path, &json!({"add": 1})).assert_status(200);
     buy("second").assert_error(409, "operation_refused");
     let retry = buy("first").assert_status(200);
-    assert_eq!((retry.text(), etag(&retry)), (bought.text(), etag(&bought)));
+    assert_eq!((retry.text(), etag(&retry)), (purchase_response.text(), etag(&purchase_response)));
     assert_eq!(node.get(&path).text(), "1");
 }
 

@@ -16,14 +16,14 @@ fn set_colour(node: &HttpClient, number: usize, colour: &str) {
 
 /// Collects items from a cursor onward, until a page is empty or has no next cursor.
 fn collect_pages(node: &HttpClient, path: &str, start_cursor: &str) -> Result<Vec<Value>, String> {
-    let (mut collected, mut cursor) = (Vec::new(), start_cursor.to_owned());
+    let (mut all_items, mut cursor) = (Vec::new(), start_cursor.to_owned());
     loop {
         let page = node.get(&format!("{path}&cursor={cursor}")).json_body();
         let items = page["items"].as_array().ok_or(page.to_string())?;
-        collected.extend(items.clone());
+        all_items.extend(items.clone());
         match page["cursor"].as_str().filter(|_| !items.is_empty()) {
             Some(next) => cursor = next.to_owned(),
-            None => return Ok(collected),
+            None => return Ok(all_items),
         }
     }
 }
@@ -44,11 +44,12 @@ fn index_and_history_are_complete_after_node_failures() {
     (0..ITEM_COUNT).for_each(|number| set_colour(cluster.client(number % 3), number, "red"));
     run(&["--indexes", "by_colour=/colour"]);
     // Kill each node in turn, so that the one running the backfill is hit.
-    for dead in 0..3 {
-        cluster.nodes[dead].kill9();
-        let updated = (dead..ITEM_COUNT).step_by(6);
-        updated.for_each(|number| set_colour(cluster.client((dead + 1) % 3), number, "blue"));
-        cluster.restart(dead);
+    for dead_node in 0..3 {
+        cluster.nodes[dead_node].kill9();
+        let updated_items = (dead_node..ITEM_COUNT).step_by(6);
+        updated_items
+            .for_each(|number| set_colour(cluster.client((dead_node + 1) % 3), number, "blue"));
+        cluster.restart(dead_node);
         assert!(cluster.wait_healthy());
     }
     for (colour, is_blue) in [("red", false), ("blue", true)] {

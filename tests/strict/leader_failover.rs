@@ -18,9 +18,9 @@ pub(super) fn increment_during_faults(
     inject_faults: impl FnOnce(&dyn Fn()),
 ) {
     let stop = AtomicBool::new(false);
-    let completed = AtomicUsize::new(0);
+    let completed_writes = AtomicUsize::new(0);
     thread::scope(|scope| {
-        let (stop, completed) = (&stop, &completed);
+        let (stop, completed_writes) = (&stop, &completed_writes);
         let clients: Vec<_> = (0..ITEM_COUNT)
             .map(|number| {
                 let node = cluster.client(client_nodes[number % 2]);
@@ -31,23 +31,24 @@ pub(super) fn increment_during_faults(
                     while !stop.load(Ordering::Relaxed) {
                         let read = node.get(&format!("{path}?timeout_ms=60000")).assert_status(200);
                         assert_eq!(read.text(), count.to_string());
-                        assert_eq!(version(&read), version(&last_write));
+                        assert_eq!(item_version(&read), item_version(&last_write));
                         count += 1;
                         let path = format!("{path}?timeout_ms=60000");
                         let next =
                             put_with_header(&path, &count.to_string(), "if-match", &etag(&read));
                         last_write = node.send(next).assert_status(204);
-                        completed.fetch_add(1, Ordering::Relaxed);
+                        completed_writes.fetch_add(1, Ordering::Relaxed);
                     }
                 })
             })
             .collect();
         let wait_for_progress = || {
-            let start_count = completed.load(Ordering::Relaxed);
+            let start_count = completed_writes.load(Ordering::Relaxed);
             wait_until("clients make progress", || {
                 let has_failed = clients.iter().any(|client| client.is_finished());
                 has_failed
-                    || completed.load(Ordering::Relaxed) >= start_count + WRITES_BETWEEN_FAULTS
+                    || completed_writes.load(Ordering::Relaxed)
+                        >= start_count + WRITES_BETWEEN_FAULTS
             });
         };
         wait_for_progress();

@@ -27,7 +27,7 @@ use crate::common::{
 /// Config of the strict table that most tests use.
 const STRICT_TABLE_CONFIG: &str = "[tables.locks]\nconsistency = \"strict\"\n";
 
-fn version(response: &Reply) -> u64 {
+fn item_version(response: &Reply) -> u64 {
     let version = response.header("kinfold-version").expect("a version");
     version.parse().expect("an integer")
 }
@@ -67,24 +67,31 @@ fn check_item_lifecycle(nodes: &[&HttpClient], path: &str) {
     let mut rotation = nodes.iter().cycle();
     let mut next_node = || *rotation.next().expect("there is a node");
     next_node().get(path).assert_error(404, "not_found");
-    let created =
+    let create_response =
         next_node().send(put_with_header(path, "a", "if-none-match", "*")).assert_status(204);
-    let rejected = next_node().send(put_with_header(path, "b", "if-none-match", "*"));
-    assert_eq!((version(&rejected), etag(&rejected)), (version(&created), etag(&created)));
-    rejected.assert_error(412, "precondition_failed");
+    let rejection = next_node().send(put_with_header(path, "b", "if-none-match", "*"));
+    assert_eq!(
+        (item_version(&rejection), etag(&rejection)),
+        (item_version(&create_response), etag(&create_response))
+    );
+    rejection.assert_error(412, "precondition_failed");
     let read = next_node().get(path).assert_status(200);
-    assert_eq!((read.text(), version(&read)), ("a".to_owned(), version(&created)));
-    let changed = next_node().put_with_context(path, "c", &read.context_token()).assert_status(204);
-    assert!(version(&changed) > version(&created));
+    assert_eq!(
+        (read.text(), item_version(&read)),
+        ("a".to_owned(), item_version(&create_response))
+    );
+    let update_response =
+        next_node().put_with_context(path, "c", &read.context_token()).assert_status(204);
+    assert!(item_version(&update_response) > item_version(&create_response));
     let stale_write = next_node().put_with_context(path, "d", &read.context_token());
     stale_write.assert_error(412, "precondition_failed");
     assert_eq!(next_node().get(path).assert_status(200).text(), "c");
-    let delete = with_header(Request::delete(path), "if-match", &etag(&changed));
-    let deleted = next_node().send(delete).assert_status(204);
-    assert!(version(&deleted) > version(&changed));
+    let delete = with_header(Request::delete(path), "if-match", &etag(&update_response));
+    let delete_response = next_node().send(delete).assert_status(204);
+    assert!(item_version(&delete_response) > item_version(&update_response));
     next_node().delete(path).assert_error(404, "not_found");
-    let recreated = next_node().put(path, "e").assert_status(204);
-    assert!(version(&recreated) > version(&deleted));
+    let recreate_response = next_node().put(path, "e").assert_status(204);
+    assert!(item_version(&recreate_response) > item_version(&delete_response));
 }
 
 #[test]
@@ -102,9 +109,12 @@ fn strict_items_and_idempotency_keys_survive_restart() {
             cluster.restart(0);
         }
         let retry = node.send(idempotent_put()).assert_status(204);
-        assert_eq!(version(&retry), version(&first));
+        assert_eq!(item_version(&retry), item_version(&first));
         let read = node.get(&item_url("locks", "b")).assert_status(200);
-        assert_eq!((read.text(), version(&read)), ("second".to_owned(), version(&second)));
+        assert_eq!(
+            (read.text(), item_version(&read)),
+            ("second".to_owned(), item_version(&second))
+        );
         assert_eq!(node.get(&item_url("locks", "a")).assert_status(200).text(), "e");
     }
 }
@@ -112,8 +122,8 @@ fn strict_items_and_idempotency_keys_survive_restart() {
 #[test]
 fn reads_on_any_node_see_latest_write() {
     let cluster = Cluster::start(3, ClusterConfig::default());
-    let created = cluster.client(0).put("/v1/tables/locks", r#"{"consistency":"strict"}"#);
-    created.assert_status(201);
+    let create_response = cluster.client(0).put("/v1/tables/locks", r#"{"consistency":"strict"}"#);
+    create_response.assert_status(201);
     let nodes: Vec<&HttpClient> = (0..3).map(|node| cluster.client(node)).collect();
     // Use enough items that every node is the Raft leader for some of them.
     for number in 0..12 {
@@ -122,16 +132,16 @@ fn reads_on_any_node_see_latest_write() {
     let path = item_url("locks", "counted");
     let mut last_version = 0;
     for number in 0..30 {
-        let written = nodes[number % 3].put(&path, number.to_string()).assert_status(204);
-        assert!(version(&written) > last_version);
-        last_version = version(&written);
+        let put_response = nodes[number % 3].put(&path, number.to_string()).assert_status(204);
+        assert!(item_version(&put_response) > last_version);
+        last_version = item_version(&put_response);
         let read = nodes[(number + 1) % 3].get(&path).assert_status(200);
-        assert_eq!((read.text(), version(&read)), (number.to_string(), last_version));
+        assert_eq!((read.text(), item_version(&read)), (number.to_string(), last_version));
     }
     // Stale reads may lag, but eventually return the latest value.
     wait_until("every member has the last value", || {
-        let stale = |node: &&HttpClient| node.get(&format!("{path}?stale=true"));
-        nodes.iter().all(|node| stale(node).text() == "29")
+        let stale_read = |node: &&HttpClient| node.get(&format!("{path}?stale=true"));
+        nodes.iter().all(|node| stale_read(node).text() == "29")
     });
 }
 

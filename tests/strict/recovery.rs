@@ -5,10 +5,10 @@ use super::*;
 const ITEM_COUNT: usize = 20;
 
 /// Runs `kinfold cluster recover` on a node. Returns whether it succeeded, and its output.
-fn recover(cluster: &Cluster, node: usize, lost: &str) -> (bool, String) {
+fn recover(cluster: &Cluster, node: usize, lost_nodes: &str) -> (bool, String) {
     let mut command = std::process::Command::new(KINFOLD_BIN);
     command
-        .args(["cluster", "recover", "--lost", lost])
+        .args(["cluster", "recover", "--lost", lost_nodes])
         .env("KINFOLD_ENDPOINT", cluster.nodes[node].endpoint());
     let output = command.output().expect("run command");
     let output_text = [output.stdout, output.stderr].concat();
@@ -56,13 +56,13 @@ fn last_node_recovers_after_losing_majority() {
     let [a, b, c] = [0, 1, 2].map(|node| &cluster.nodes[node]);
     let write_item = |node: &HttpClient, number: usize, value: &'static str| {
         let path = format!("{}?timeout_ms=20000", path(number));
-        version(&node.put(&path, value).assert_status(204))
+        item_version(&node.put(&path, value).assert_status(204))
     };
     let first_versions: Vec<u64> =
         (0..ITEM_COUNT).map(|index| write_item(b.http(), index, "first")).collect();
     wait_until("a has all of them", || {
-        let stale = |index| a.http().get(&format!("{}?stale=true", path(index))).text();
-        (0..ITEM_COUNT).all(|index| stale(index) == "first")
+        let stale_read = |index| a.http().get(&format!("{}?stale=true", path(index))).text();
+        (0..ITEM_COUNT).all(|index| stale_read(index) == "first")
     });
     // The surviving node misses the latest write to each item.
     a.kill9();
@@ -91,8 +91,8 @@ fn last_node_recovers_after_losing_majority() {
     for number in 0..ITEM_COUNT {
         let read = a.http().get(&path(number)).assert_status(200);
         assert_eq!(read.text(), "first");
-        assert!(version(&read) > lost[number] && lost[number] > first_versions[number]);
-        assert!(write_item(a.http(), number, "second") > version(&read));
+        assert!(item_version(&read) > lost[number] && lost[number] > first_versions[number]);
+        assert!(write_item(a.http(), number, "second") > item_version(&read));
     }
     a.kill9();
     cluster.restart(0);

@@ -46,7 +46,7 @@ fn sell_all(cluster: &Cluster, mut sell: impl FnMut(&'static str) -> String) {
 fn run_example_if_available(cluster: &Cluster, probe: &mut Command, command: &mut Command) {
     match probe.output() {
         Ok(output) if output.status.success() => run_example(cluster, command),
-        missing => report_skipped(&format!("{command:?}: {missing:?}")),
+        probe_result => report_skipped(&format!("{command:?}: {probe_result:?}")),
     }
 }
 

@@ -34,11 +34,12 @@ fn copy_table(
     (report, String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// For each key, the lowest and highest value consistent with the writer's responses.
+/// For each item key, the range of values that the item may hold: from the last acknowledged write
+/// to the last write that may have been applied.
 type ValueBounds = BTreeMap<String, (u64, u64)>;
 
 /// Writes increasing numbers until the table rejects writes as `moved`.
-fn write_until_moved(node: &HttpClient, writer: u64, written: &AtomicU64) -> ValueBounds {
+fn write_until_moved(node: &HttpClient, writer: u64, write_count: &AtomicU64) -> ValueBounds {
     let mut bounds = ValueBounds::new();
     for number in 1.. {
         let key = format!("{writer}-{}", number % KEYS_PER_WRITER);
@@ -49,7 +50,7 @@ fn write_until_moved(node: &HttpClient, writer: u64, written: &AtomicU64) -> Val
             503 if response.problem().code == "moved" => return bounds,
             _ => *max = number,
         }
-        written.fetch_add(1, Ordering::Relaxed);
+        write_count.fetch_add(1, Ordering::Relaxed);
     }
     unreachable!("the table moves")
 }
@@ -58,17 +59,17 @@ fn write_until_moved(node: &HttpClient, writer: u64, written: &AtomicU64) -> Val
 /// applied increments.
 fn increment_until_moved(node: &HttpClient, writer: u64) -> (u64, u64) {
     let path = format!("{}/operations", item_url("hits", "all"));
-    let mut acknowledged = 0;
+    let mut acknowledged_count = 0;
     // True if an attempt at the current increment may have been applied.
     let mut is_indeterminate = false;
     loop {
-        let name = format!("{writer}-{acknowledged}");
+        let name = format!("{writer}-{acknowledged_count}");
         let add = Request::post(&path, r#"{"add":1}"#);
         let response = node.send(with_header(add, "idempotency-key", &name));
         match response.status.as_u16() {
-            200 => (acknowledged, is_indeterminate) = (acknowledged + 1, false),
+            200 => (acknowledged_count, is_indeterminate) = (acknowledged_count + 1, false),
             503 if response.problem().code == "moved" => {
-                return (acknowledged, acknowledged + u64::from(is_indeterminate));
+                return (acknowledged_count, acknowledged_count + u64::from(is_indeterminate));
             }
             _ => is_indeterminate = true,
         }
@@ -80,17 +81,17 @@ fn conversion_to_strict_loses_no_writes_despite_node_failure() {
     let tables =
         "[tables.notes]\nreconciler = \"lww\"\n\n[tables.hits]\nreconciler = \"pn-counter\"\n";
     let cluster = Cluster::start(3, ClusterConfig::from_toml(tables));
-    let written = AtomicU64::new(0);
+    let write_count = AtomicU64::new(0);
     let (notes, hits) = thread::scope(|scope| {
-        let (cluster, written) = (&cluster, &written);
+        let (cluster, write_count) = (&cluster, &write_count);
         let writers = [0, 1].map(|index| {
             let node = cluster.client(index as usize);
-            let notes = scope.spawn(move || write_until_moved(node, index, written));
+            let notes = scope.spawn(move || write_until_moved(node, index, write_count));
             (notes, scope.spawn(move || increment_until_moved(node, index)))
         });
         let wait_for_writes = || {
-            let before = written.load(Ordering::Relaxed);
-            wait_until("clients write", || written.load(Ordering::Relaxed) > before + 100);
+            let before = write_count.load(Ordering::Relaxed);
+            wait_until("clients write", || write_count.load(Ordering::Relaxed) > before + 100);
         };
         wait_for_writes();
         copy_table(cluster, 0, "notes", "firm", &[]);
@@ -99,8 +100,8 @@ fn conversion_to_strict_loses_no_writes_despite_node_failure() {
         cluster.wait_for_peer_status(0, 2, false);
         cluster.wait_for_peer_status(1, 2, false);
         wait_for_writes();
-        // Switching fails while a node is down, because that node could accept writes to the old
-        // table when it restarts.
+        // `table copy --switch` fails while a node is down, because that node could accept writes
+        // to the old table when it restarts.
         let (_, stderr) = copy_table(cluster, 5, "notes", "firm", &["--switch"]);
         assert!(stderr.contains("c is down"), "{stderr}");
         wait_for_writes();
@@ -142,9 +143,9 @@ fn conversion_to_strict_loses_no_writes_despite_node_failure() {
     cluster.nodes[2].kill9();
     cluster.restart(2);
     for node in 0..3 {
-        let rejected = cluster.client(node).put(&item_url("notes", "late"), "x");
-        assert_eq!(rejected.json_body()["moved_to"], "firm");
-        rejected.assert_error(503, "moved");
+        let rejection = cluster.client(node).put(&item_url("notes", "late"), "x");
+        assert_eq!(rejection.json_body()["moved_to"], "firm");
+        rejection.assert_error(503, "moved");
         cluster.client(node).put(&item_url("firm", "late"), "x").assert_status(204);
     }
 }
@@ -160,15 +161,15 @@ fn copy_preserves_items_and_reports_conflicts() {
     };
     let page = Request::put(path("papers", b"\xff"), "<p>").content_type("text/html");
     node.send(page.expect("a type")).assert_status(204);
-    let large = vec![7; 1 << 20];
-    node.put(&path("papers", b"large"), large.clone()).assert_status(204);
+    let large_value = vec![7; 1 << 20];
+    node.put(&path("papers", b"large"), large_value.clone()).assert_status(204);
     let expiring_path = format!("{}?expires=1h", path("papers", b"brief"));
     node.put(&expiring_path, "soon").assert_status(204);
     node.put(&path("papers", b"gone"), "x").assert_status(204);
     for value in ["one", "two"] {
         node.put(&path("papers", b"both"), value).assert_status(204);
     }
-    // Siblings must be resolved before the switch can succeed.
+    // `table copy --switch` fails until the item's conflicting siblings are resolved.
     let (report, stderr) = copy_table(&cluster, 4, "papers", "files", &["--switch"]);
     let conflict = &report["conflicts"][0];
     assert!(conflict["name"].as_str().expect("a name").ends_with("/both"), "{report}");
@@ -185,7 +186,7 @@ fn copy_preserves_items_and_reports_conflicts() {
     let read = |sort: &[u8]| node.get(&path("files", sort));
     let page = read(b"\xff").assert_status(200);
     assert_eq!((page.text(), page.header("content-type")), ("<p>".to_owned(), Some("text/html")));
-    assert_eq!(read(b"large").assert_status(200).body[..], large[..]);
+    assert_eq!(read(b"large").assert_status(200).body[..], large_value[..]);
     assert_eq!(read(b"both").assert_status(200).text(), "three");
     read(b"gone").assert_error(404, "not_found");
     let expiry_header = |table| {
@@ -195,7 +196,8 @@ fn copy_preserves_items_and_reports_conflicts() {
     assert!(expiry_header("files").is_some());
     assert_eq!(expiry_header("files"), expiry_header("papers"));
 
-    // The old table stays readable, and rejects writes with the name of the new table.
+    // The old table stays readable, but rejects writes with a `moved` error that names the new
+    // table.
     let put =
         json!({"put": {"table": "papers", "partition_key": "a", "sort_key": "b", "value": 1}});
     let batch = json!({ "requests": [put] }).to_string();

@@ -76,8 +76,8 @@ fn table_name_can_be_reused_after_drop() {
     }
 }
 
-/// A wiped first seed cannot distinguish its restart from a first start, so it bootstraps an empty
-/// cluster. It must not accept strict writes that conflict with the old cluster.
+/// If the first seed node is wiped while its peers are down, it bootstraps a new, empty cluster.
+/// The node must reject strict table writes, which could conflict with the old cluster's data.
 #[test]
 fn wiped_first_seed_rejects_strict_writes_until_peers_return() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(STRICT_TABLE_CONFIG));

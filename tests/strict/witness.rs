@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::leader_failover::increment_during_faults;
 use super::*;
 
-/// The API does not show when a witness has taken over, so this test has to sleep. The Raft group
-/// unit tests check the same in virtual time.
+/// Sleeps between the two failures, because the API does not show when a witness (log-only Raft
+/// voter) has replaced the dead node. The Raft unit tests cover this scenario in virtual time.
 #[test]
 #[ignore = "long tier"]
 fn five_nodes_tolerate_two_sequential_failures() {
@@ -18,7 +18,8 @@ fn five_nodes_tolerate_two_sequential_failures() {
     increment_during_faults(&cluster, [0, 1], |wait_for_progress| {
         cluster.nodes[4].kill9();
         wait_for_progress();
-        // Wait twice as long as it takes for witnesses to replace the dead node.
+        // Wait twice as long as the Raft groups need to replace the dead node with witnesses
+        // (log-only voters).
         std::thread::sleep(Duration::from_secs(15));
         cluster.nodes[3].kill9();
         wait_for_progress();

@@ -63,7 +63,7 @@ pub fn run_workload(cluster: &Cluster, upgrade: impl FnOnce(&WorkloadProgress)) 
     let completed_requests = AtomicUsize::new(0);
     thread::scope(|scope| {
         // Clients stop when this `Arc` is dropped, including on panic.
-        let running = Arc::new(());
+        let keep_running = Arc::new(());
         let clients: Vec<_> = (0..CLIENT_COUNT)
             .map(|id| {
                 let client = Client {
@@ -73,12 +73,12 @@ pub fn run_workload(cluster: &Cluster, upgrade: impl FnOnce(&WorkloadProgress)) 
                     completed_requests: &completed_requests,
                     history: ClientHistory::default(),
                 };
-                let running = Arc::downgrade(&running);
-                scope.spawn(move || client.run(&running))
+                let keep_running = Arc::downgrade(&keep_running);
+                scope.spawn(move || client.run(&keep_running))
             })
             .collect();
         upgrade(&WorkloadProgress { completed_requests: &completed_requests });
-        drop(running);
+        drop(keep_running);
         let mut history = ClientHistory::default();
         for client in clients {
             history.extend(client.join().expect("a client"));
@@ -130,9 +130,9 @@ struct Client<'w> {
 }
 
 impl Client<'_> {
-    fn run(mut self, running: &Weak<()>) -> ClientHistory {
+    fn run(mut self, keep_running: &Weak<()>) -> ClientHistory {
         let mut round = 0;
-        while running.strong_count() > 0 {
+        while keep_running.strong_count() > 0 {
             self.run_operation(round % 7, round / 7);
             round += 1;
             thread::sleep(REQUEST_INTERVAL);

@@ -56,24 +56,28 @@ impl ItemFormat {
 pub struct ExpectedValues {
     format: ItemFormat,
     /// Values whose writes were acknowledged.
-    required: BTreeSet<String>,
+    required_values: BTreeSet<String>,
     /// Values that may or may not be present, because a write's outcome is indeterminate.
-    optional: BTreeSet<String>,
+    optional_values: BTreeSet<String>,
 }
 
 impl ExpectedValues {
     fn new(format: ItemFormat) -> Self {
-        ExpectedValues { format, required: BTreeSet::new(), optional: BTreeSet::new() }
+        ExpectedValues {
+            format,
+            required_values: BTreeSet::new(),
+            optional_values: BTreeSet::new(),
+        }
     }
 
     /// Describes the missing and unexpected values in `actual`, or returns `None` if there are
     /// none.
     fn mismatch(&self, actual: &BTreeSet<String>) -> Option<String> {
-        let missing: Vec<_> = self.required.difference(actual).collect();
-        let allowed = &self.required | &self.optional;
-        let unexpected: Vec<_> = actual.difference(&allowed).collect();
-        (!missing.is_empty() || !unexpected.is_empty())
-            .then(|| format!("missing {missing:?}, unexpected {unexpected:?}"))
+        let missing_values: Vec<_> = self.required_values.difference(actual).collect();
+        let allowed_values = &self.required_values | &self.optional_values;
+        let unexpected_values: Vec<_> = actual.difference(&allowed_values).collect();
+        (!missing_values.is_empty() || !unexpected_values.is_empty())
+            .then(|| format!("missing {missing_values:?}, unexpected {unexpected_values:?}"))
     }
 }
 
@@ -101,7 +105,7 @@ pub struct ClientHistory {
 }
 
 impl ClientHistory {
-    fn expected(&mut self, item: &str, format: ItemFormat) -> &mut ExpectedValues {
+    fn expected_values_mut(&mut self, item: &str, format: ItemFormat) -> &mut ExpectedValues {
         let items = self.items.entry(item.to_owned());
         items.or_insert_with(|| ExpectedValues::new(format))
     }
@@ -114,39 +118,40 @@ impl ClientHistory {
         value: String,
         outcome: WriteOutcome,
     ) {
-        let expected = self.expected(item, format);
+        let expected = self.expected_values_mut(item, format);
         match outcome {
-            WriteOutcome::Indeterminate => expected.optional.insert(value),
+            WriteOutcome::Indeterminate => expected.optional_values.insert(value),
             WriteOutcome::Acknowledged | WriteOutcome::AcknowledgedOnRetry => {
-                expected.required.insert(value)
+                expected.required_values.insert(value)
             }
         };
     }
 
     /// Records a write that replaces an item's values, or deletes them if `value` is `None`.
     pub fn record_overwrite(&mut self, item: &str, value: Option<String>, outcome: WriteOutcome) {
-        let expected = self.expected(item, ItemFormat::Siblings);
+        let expected = self.expected_values_mut(item, ItemFormat::Siblings);
         if outcome == WriteOutcome::Indeterminate {
-            expected.optional.append(&mut expected.required);
-            expected.optional.extend(value);
+            expected.optional_values.append(&mut expected.required_values);
+            expected.optional_values.extend(value);
             return;
         }
-        expected.required.clear();
+        expected.required_values.clear();
         if outcome == WriteOutcome::AcknowledgedOnRetry {
-            // The first attempt may surface as a sibling long after the retry was overwritten.
-            expected.optional.extend(value.clone());
+            // Keep allowing this value in later reads: the first attempt may appear as a sibling
+            // long after the retry was overwritten.
+            expected.optional_values.extend(value.clone());
         }
-        expected.required.extend(value);
+        expected.required_values.extend(value);
     }
 
-    /// Checks a read against the expected values. For a shared item, only missing values are
-    /// violations.
+    /// Checks a read against the expected values. For an item that several clients write, extra
+    /// values are allowed and only missing values are violations.
     pub fn check_read(&mut self, item: &str, actual: &BTreeSet<String>, is_shared: bool) {
         let Some(expected) = self.items.get(item) else {
             return;
         };
         let mismatch = if is_shared {
-            expected.mismatch(&(actual & &expected.required))
+            expected.mismatch(&(actual & &expected.required_values))
         } else {
             expected.mismatch(actual)
         };
@@ -158,9 +163,9 @@ impl ClientHistory {
     /// Merges another client's history into this one.
     pub fn extend(&mut self, other: ClientHistory) {
         for (item, expected) in other.items {
-            let merged = self.expected(&item, expected.format);
-            merged.required.extend(expected.required);
-            merged.optional.extend(expected.optional);
+            let merged = self.expected_values_mut(&item, expected.format);
+            merged.required_values.extend(expected.required_values);
+            merged.optional_values.extend(expected.optional_values);
         }
         self.completed_requests += other.completed_requests;
         self.successful_retries += other.successful_retries;
@@ -189,10 +194,12 @@ impl ClientHistory {
                         mismatches.push(format!("{location}: {mismatch}"));
                     }
                     let context = response.context().map(str::to_owned);
-                    let observed = (response.status, context, response.body);
-                    let first = first.get_or_insert_with(|| observed.clone());
-                    if *first != observed {
-                        mismatches.push(format!("{location}: {observed:?}, and before {first:?}"));
+                    let observed_response = (response.status, context, response.body);
+                    let first = first.get_or_insert_with(|| observed_response.clone());
+                    if *first != observed_response {
+                        mismatches.push(format!(
+                            "{location}: {observed_response:?}, and before {first:?}"
+                        ));
                     }
                 }
             }

@@ -17,7 +17,7 @@ use crate::common::{
     item_url, wait_until,
 };
 
-/// The table that receives the new setting.
+/// The table on which the test enables the setting added by the simulated next release.
 const TABLE: &str = "changing";
 
 fn enable_new_setting(cluster: &Cluster, node: usize) -> Reply {
@@ -26,7 +26,8 @@ fn enable_new_setting(cluster: &Cluster, node: usize) -> Reply {
     cluster.client(node).put(&path, definition.to_string())
 }
 
-/// Returns the value of the new field in each sibling of an item.
+/// Returns the `next_release` field, which only the simulated next release supports, of each
+/// sibling of an item.
 fn new_field_values(cluster: &Cluster, node: usize, key: &str) -> Vec<Value> {
     let path = format!("{}?siblings=true", item_url(TABLE, key));
     let request = with_header(Request::get(path), "accept", "application/json");
@@ -36,24 +37,24 @@ fn new_field_values(cluster: &Cluster, node: usize, key: &str) -> Vec<Value> {
 }
 
 /// Upgrades a cluster from `previous` to `next` and enables the new table setting.
-fn upgrade_and_enable_setting(previous: &Release, next: &Release) {
+fn upgrade_and_enable_setting(previous_release: &Release, next_release: &Release) {
     let cluster = Cluster::prepare(3, ClusterConfig::from_toml(catalog::TABLE_CONFIG));
     for node in &cluster.nodes {
-        previous.install_on(node);
+        previous_release.install_on(node);
         node.start();
     }
     assert!(cluster.wait_healthy(), "another process took a node's port");
     cluster.client(0).put(&item_url(TABLE, "old"), "value").assert_status(204);
     for (index, outdated_nodes) in [(0, "nodes b, c are"), (1, "node c is")] {
-        restart_with_release(&cluster, index, next);
-        let rejected = enable_new_setting(&cluster, index).assert_error(409, "nodes_too_old");
+        restart_with_release(&cluster, index, next_release);
+        let error_detail = enable_new_setting(&cluster, index).assert_error(409, "nodes_too_old");
         for expected in ["\"next_release\"", outdated_nodes] {
-            assert!(rejected.contains(expected), "{expected:?} is not in {rejected}");
+            assert!(error_detail.contains(expected), "{expected:?} is not in {error_detail}");
         }
         // Other requests still work in the mixed-version cluster.
         cluster.client(index).put(&item_url(TABLE, "mixed"), "value").assert_status(204);
     }
-    restart_with_release(&cluster, 2, next);
+    restart_with_release(&cluster, 2, next_release);
     eventually("b knows that all are upgraded", || {
         let reply = enable_new_setting(&cluster, 1);
         (reply.status == 200).then_some(()).ok_or_else(|| reply.text())
@@ -77,7 +78,8 @@ fn upgrade_and_enable_setting(previous: &Release, next: &Release) {
             assert_eq!(new_field_values(&cluster, node, "old"), [Value::Null], "turn {round}");
         }
         if round == 0 {
-            (0..cluster.nodes.len()).for_each(|index| restart_with_release(&cluster, index, next));
+            (0..cluster.nodes.len())
+                .for_each(|index| restart_with_release(&cluster, index, next_release));
         }
     }
     assert_no_logged_errors(&cluster);
@@ -85,7 +87,7 @@ fn upgrade_and_enable_setting(previous: &Release, next: &Release) {
     // A downgrade now fails with a version error.
     let node = &cluster.nodes[0];
     assert!(node.stop().success());
-    previous.install_on(node);
+    previous_release.install_on(node);
     node.start();
     assert!(!node.wait_for_exit().success(), "the old release must reject the directory");
     let last_line = node.log_text().lines().last().map(str::to_owned).expect("an error message");
@@ -93,7 +95,7 @@ fn upgrade_and_enable_setting(previous: &Release, next: &Release) {
         ["newer kinfold", "later release"].iter().any(|expected| last_line.contains(expected));
     assert!(mentions_version, "{last_line}");
     assert!(!last_line.contains("damaged"), "{last_line}");
-    next.install_on(node);
+    next_release.install_on(node);
     node.start();
     assert!(cluster.wait_healthy(), "another process took a node's port");
     assert_eq!(new_field_values(&cluster, 0, "new"), [json!("a word")]);
@@ -102,9 +104,9 @@ fn upgrade_and_enable_setting(previous: &Release, next: &Release) {
 #[test]
 #[ignore = "long tier"]
 fn upgrade_from_current_to_next_release() {
-    let next = Release::next();
-    upgrade_and_downgrade(&Release::under_test(), &next);
-    upgrade_and_enable_setting(&Release::under_test(), &next);
+    let next_release = Release::next();
+    upgrade_and_downgrade(&Release::under_test(), &next_release);
+    upgrade_and_enable_setting(&Release::under_test(), &next_release);
 }
 
 #[test]
@@ -113,7 +115,7 @@ fn upgrade_from_0_1_to_next_release() {
     let Some(old_release) = Release::earlier("0.1") else {
         return;
     };
-    let next = Release::next();
-    upgrade_and_downgrade(&old_release, &next);
-    upgrade_and_enable_setting(&old_release, &next);
+    let next_release = Release::next();
+    upgrade_and_downgrade(&old_release, &next_release);
+    upgrade_and_enable_setting(&old_release, &next_release);
 }

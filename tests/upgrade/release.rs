@@ -35,11 +35,12 @@ impl Release {
     pub fn earlier(version: &str) -> Option<Self> {
         static UNPACKED_BINARIES: [OnceLock<Result<PathBuf, String>>; EARLIER_RELEASES.len()] =
             [const { OnceLock::new() }; EARLIER_RELEASES.len()];
-        let index = EARLIER_RELEASES.iter().position(|(released, _)| *released == version);
+        let index =
+            EARLIER_RELEASES.iter().position(|(release_version, _)| *release_version == version);
         let index = index.expect("a released version");
-        let unpacked =
+        let unpack_result =
             UNPACKED_BINARIES[index].get_or_init(|| unpack(version, EARLIER_RELEASES[index].1));
-        let binary = unpacked.as_ref().inspect_err(|reason| report_skipped(reason)).ok()?;
+        let binary = unpack_result.as_ref().inspect_err(|reason| report_skipped(reason)).ok()?;
         Some(Release { name: version.to_owned(), binary: binary.clone() })
     }
 
@@ -91,17 +92,17 @@ fn unpack(name: &str, commit: &str) -> Result<PathBuf, String> {
         .keep();
     remove_on_exit(&dir);
     let binary = dir.join("kinfold");
-    // Let a shell write the file. If this process or one of its forks had it open for writing,
-    // executing it would fail with `ETXTBSY`.
-    let unpacked = Command::new("sh")
+    // Unpack the binary in a separate shell. If this process or one of its forks had the binary
+    // open for writing, executing the binary would fail with `ETXTBSY`.
+    let xz_output = Command::new("sh")
         .args(["-c", r#"xz -dc "$1" > "$2" && chmod +x "$2""#, "sh"])
         .args([&archive, &binary])
         .output()
         .expect("a shell");
-    if unpacked.status.code() == Some(COMMAND_NOT_FOUND) {
+    if xz_output.status.code() == Some(COMMAND_NOT_FOUND) {
         return Err(format!("xz not found; it is needed to unpack release {name}"));
     }
-    let stderr = String::from_utf8_lossy(&unpacked.stderr);
-    assert!(unpacked.status.success(), "{archive_name}: {stderr}");
+    let stderr = String::from_utf8_lossy(&xz_output.stderr);
+    assert!(xz_output.status.success(), "{archive_name}: {stderr}");
     Ok(binary)
 }

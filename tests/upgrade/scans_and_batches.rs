@@ -49,15 +49,18 @@ fn scans_and_batches_require_all_nodes_upgraded_from_0_1() {
             cluster.client(index).get("/v1/tables/events/items/alice"),
             cluster.client(index).post("/v1/batch", batch.to_string()),
         ] {
-            let rejected = reply.assert_error(503, "not_ready");
-            assert!(rejected.contains(expected_error), "{expected_error:?} is not in {rejected}");
+            let error_detail = reply.assert_error(503, "not_ready");
+            assert!(
+                error_detail.contains(expected_error),
+                "{expected_error:?} is not in {error_detail}"
+            );
         }
         // Text tables are rejected too, because 0.1 nodes would store a PUT verbatim instead of
         // applying it as an edit.
         let texts = json!({"reconciler": "text"}).to_string();
         let texts = cluster.client(index).put("/v1/tables/texts", texts);
-        let rejected = texts.assert_error(409, "nodes_too_old");
-        assert!(rejected.contains("a data type that is edited"), "{rejected}");
+        let error_detail = texts.assert_error(409, "nodes_too_old");
+        assert!(error_detail.contains("a data type that is edited"), "{error_detail}");
     }
     restart_with_release(&cluster, 2, &new_release);
     eventually("every node knows that all are upgraded", || {

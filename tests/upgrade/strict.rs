@@ -31,8 +31,8 @@ fn strict_tables_require_all_nodes_upgraded_from_0_2() {
     for (index, outdated_nodes) in [(0, "nodes b, c are"), (1, "node c is")] {
         cluster.nodes[index].configure(&cluster.seeds(), UPGRADED_CONFIG);
         restart_with_release(&cluster, index, &new_release);
-        let rejected = cluster.client(index).put("/v1/tables/names", definition);
-        let detail = rejected.assert_error(409, "nodes_too_old");
+        let rejection = cluster.client(index).put("/v1/tables/names", definition);
+        let detail = rejection.assert_error(409, "nodes_too_old");
         assert!(detail.contains(outdated_nodes), "{outdated_nodes:?} is not in {detail}");
         for node in &cluster.nodes {
             node.http().get("/v1/tables/locks").assert_error(404, "no_such_table");

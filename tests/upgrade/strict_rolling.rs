@@ -60,7 +60,7 @@ fn create_tables(cluster: &Cluster) {
 /// once.
 fn run_round(cluster: &Cluster, round: u64) {
     let send = |request| retry(cluster, round, request);
-    let idempotent =
+    let with_idempotency_key =
         |request, label| with_header(request, "idempotency-key", &format!("{label}-{round}"));
 
     let path = item_url("accounts", "register");
@@ -72,14 +72,15 @@ fn run_round(cluster: &Cluster, round: u64) {
         assert_eq!(read.text(), (round - 1).to_string());
         with_header(put, "if-match", read.header("etag").expect("an ETag"))
     };
-    send(idempotent(put, "put")).assert_status(204);
+    send(with_idempotency_key(put, "put")).assert_status(204);
 
     let puts = (0..ACCOUNT_COUNT).map(|account| {
         let value = json!({"round": round});
         json!({"put": {"table": "accounts", "partition_key": format!("a{account}"), "value": value}})
     });
     let body = json!({"requests": puts.collect::<Vec<_>>()}).to_string();
-    send(idempotent(Request::post("/v1/transaction", body), "transaction")).assert_status(200);
+    send(with_idempotency_key(Request::post("/v1/transaction", body), "transaction"))
+        .assert_status(200);
 
     let increment = json!({
         "TableName": "counters",
@@ -94,8 +95,8 @@ fn run_round(cluster: &Cluster, round: u64) {
         "amz-sdk-invocation-id",
         &invocation,
     );
-    let updated = send(update).assert_status(200).json_body();
-    assert_eq!(updated["Attributes"]["n"]["N"], round.to_string());
+    let update_response = send(update).assert_status(200).json_body();
+    assert_eq!(update_response["Attributes"]["n"]["N"], round.to_string());
 
     wait_until("the index has this round's accounts", || {
         let query = Request::get(format!("/v1/tables/accounts/indexes/by_round/{round}"));
@@ -116,12 +117,12 @@ fn wipe(cluster: &Cluster, index: usize) {
 
 #[test]
 fn strict_tables_survive_rolling_upgrade_and_downgrade() {
-    let Some(old) = Release::earlier("0.3") else {
+    let Some(old_release) = Release::earlier("0.3") else {
         return;
     };
-    let new = Release::under_test();
+    let new_release = Release::under_test();
     let cluster = Cluster::prepare(3, ClusterConfig::default());
-    cluster.nodes.iter().for_each(|node| old.install_on(node));
+    cluster.nodes.iter().for_each(|node| old_release.install_on(node));
     cluster.start_all();
     create_tables(&cluster);
 
@@ -142,12 +143,13 @@ fn strict_tables_survive_rolling_upgrade_and_downgrade() {
             });
         };
         wait_for_rounds();
-        for release in [&new, &old] {
+        for release in [&new_release, &old_release] {
             for index in [2, 1, 0] {
                 restart_with_release(&cluster, index, release);
                 cluster.nodes.iter().for_each(wait_fully_replicated);
                 if index == 2 {
-                    // Both peers still run the other release, so the snapshots cross versions.
+                    // Wipe this node while both peers still run the other release, so that it must
+                    // install Raft snapshots from that release.
                     wipe(&cluster, index);
                 }
                 wait_for_rounds();

@@ -25,7 +25,7 @@ impl Access {
         }
         let value = HeaderValue::from_str(&format!("Bearer {key}"));
         let mut value = value.map_err(|_| ClientError::BadKey)?;
-        // Keep the key out of debug output.
+        // Keep the access key out of debug output.
         value.set_sensitive(true);
         self.key = Some(value);
         Ok(self)
@@ -41,7 +41,7 @@ impl Access {
         Ok(self)
     }
 
-    /// Returns the value of the `Authorization` header, or `None` if no key is set.
+    /// Returns the value of the `Authorization` header, or `None` if no access key is set.
     pub fn authorization(&self) -> Option<&HeaderValue> {
         self.key.as_ref()
     }

@@ -34,7 +34,8 @@ const MAX_BATCH_BYTES: usize = 8 << 20;
 pub struct Ask {
     pub(crate) verb: &'static str,
     pub(crate) fields: RequestFields,
-    /// The unencoded key, kept with the body in case the request has to be sent individually.
+    /// The unencoded item key, kept in case the request has to be sent on its own instead of in a
+    /// batch.
     pub(crate) key: Key,
     body: Bytes,
     /// Set for a delete with an empty causal context, which has no effect and is not sent.
@@ -147,11 +148,12 @@ impl Ask {
         Ok(request)
     }
 
-    /// Sets the causal context. The write replaces exactly the versions that it covers.
+    /// Sets the causal context. The write replaces exactly the item versions that the context
+    /// covers.
     pub fn context(mut self, context: &Context) -> Self {
         self.fields.context = (!context.is_empty()).then(|| context.as_str().to_owned());
-        // A delete without a context would remove versions that the caller has not seen, so skip
-        // it.
+        // Skip a delete whose causal context is empty: sent without a context, the delete would
+        // remove item versions that the caller has not seen.
         self.is_no_op = self.verb == "delete" && context.is_empty();
         self
     }
@@ -182,24 +184,24 @@ impl Client {
         let no_op_response =
             |request: &Ask| request.is_no_op.then(|| Answer::Written(Context::default()));
         let mut responses: Vec<Option<Answer>> = requests.iter().map(no_op_response).collect();
-        let pending = requests.iter().enumerate().filter(|(_, request)| !request.is_no_op);
-        let mut pending: Vec<PendingRequest<'_>> =
-            pending.map(|(index, request)| (index, request, request.to_json())).collect();
+        let pending_requests = requests.iter().enumerate().filter(|(_, request)| !request.is_no_op);
+        let mut pending_requests: Vec<PendingRequest<'_>> =
+            pending_requests.map(|(index, request)| (index, request, request.to_json())).collect();
         for attempt in 1..=MAX_TRIES {
-            let mut remaining: Vec<&PendingRequest<'_>> = pending.iter().collect();
-            while let Some((index, request, text)) = remaining.first() {
+            let mut unsent_requests: Vec<&PendingRequest<'_>> = pending_requests.iter().collect();
+            while let Some((index, request, text)) = unsent_requests.first() {
                 if text.len() > MAX_BATCH_BYTES {
                     // A request that exceeds the batch size limit is sent individually.
                     responses[*index] = Some(self.send_individually(request).await?);
-                    remaining.remove(0);
+                    unsent_requests.remove(0);
                     continue;
                 }
-                let count = fitting(remaining.iter().map(|(_, _, text)| text.len()));
-                let later = remaining.split_off(count);
-                let chunk = std::mem::replace(&mut remaining, later);
+                let count = fitting(unsent_requests.iter().map(|(_, _, text)| text.len()));
+                let later_requests = unsent_requests.split_off(count);
+                let chunk = std::mem::replace(&mut unsent_requests, later_requests);
                 match self.send_batch(&chunk).await? {
-                    Ok(parsed) => {
-                        for ((index, request, _), response) in chunk.iter().zip(parsed) {
+                    Ok(chunk_results) => {
+                        for ((index, request, _), response) in chunk.iter().zip(chunk_results) {
                             responses[*index] = Some(match response {
                                 Answer::Failed(problem) if problem.code == "answer_too_large" => {
                                     self.send_individually(request).await?
@@ -209,27 +211,29 @@ impl Client {
                         }
                     }
                     Err(rejection) => {
-                        let oversized = self.handle_oversized_values(&rejection, &chunk).await?;
-                        if oversized.is_empty() {
+                        let oversized_results =
+                            self.handle_oversized_values(&rejection, &chunk).await?;
+                        if oversized_results.is_empty() {
                             return Err(ClientError::Refused(renumber_problem(
                                 rejection.problem(),
                                 &chunk,
                             )));
                         }
                         let is_pending = |entry: &&PendingRequest<'_>| {
-                            !oversized.iter().any(|(index, _)| *index == entry.0)
+                            !oversized_results.iter().any(|(index, _)| *index == entry.0)
                         };
-                        remaining = chunk.into_iter().filter(is_pending).chain(remaining).collect();
-                        for (index, response) in oversized {
+                        unsent_requests =
+                            chunk.into_iter().filter(is_pending).chain(unsent_requests).collect();
+                        for (index, response) in oversized_results {
                             responses[index] = Some(response);
                         }
                     }
                 }
             }
-            pending.retain(|(index, ..)| {
+            pending_requests.retain(|(index, ..)| {
                 matches!(&responses[*index], Some(Answer::Failed(problem)) if problem.may_pass())
             });
-            if pending.is_empty() {
+            if pending_requests.is_empty() {
                 break;
             }
             if attempt < MAX_TRIES {
@@ -318,30 +322,32 @@ impl Client {
             request: Option<usize>,
         }
         let location: ErrorLocation = rejection.json().unwrap_or_default();
-        let culprit = location.request.and_then(|request| chunk.get(request));
-        let Some((culprit_index, culprit, culprit_text)) =
-            culprit.filter(|(_, request, _)| request.verb == "put")
+        let rejected_put = location.request.and_then(|request| chunk.get(request));
+        let Some((rejected_index, rejected_put, rejected_json)) =
+            rejected_put.filter(|(_, request, _)| request.verb == "put")
         else {
             return Ok(Vec::new());
         };
-        let is_same_table = |request: &Ask| request.fields.table == culprit.fields.table;
-        // The batch may have been rejected for a duplicate key. Sending the duplicates individually
-        // would wrongly apply them.
-        let is_same_item =
-            |entry: &&&PendingRequest<'_>| is_same_table(entry.1) && entry.1.key == culprit.key;
+        let is_same_table = |request: &Ask| request.fields.table == rejected_put.fields.table;
+        // Give up if the batch has two requests for this item: the node may have rejected the batch
+        // for that duplicate, and sending them individually would wrongly apply both.
+        let is_same_item = |entry: &&&PendingRequest<'_>| {
+            is_same_table(entry.1) && entry.1.key == rejected_put.key
+        };
         if chunk.iter().filter(is_same_item).count() > 1 {
             return Ok(Vec::new());
         }
-        let response = self.send_individually(culprit).await?;
+        let response = self.send_individually(rejected_put).await?;
         if matches!(&response, Answer::Failed(problem) if problem.code != "too_large") {
             return Ok(Vec::new());
         }
-        let mut responses = vec![(*culprit_index, response)];
-        // Handle all values of at least this size now, since each would get the batch rejected
-        // again.
+        let mut responses = vec![(*rejected_index, response)];
+        // Also send individually every put to this table that is at least as large as the rejected
+        // put, since each would get the batch rejected again.
         for (index, request, text) in chunk {
-            let is_similar = request.verb == "put" && is_same_table(request);
-            if index != culprit_index && is_similar && text.len() >= culprit_text.len() {
+            let is_put_to_same_table = request.verb == "put" && is_same_table(request);
+            if index != rejected_index && is_put_to_same_table && text.len() >= rejected_json.len()
+            {
                 responses.push((*index, self.send_individually(request).await?));
             }
         }

@@ -10,9 +10,9 @@ use crate::headers::{IDEMPOTENCY_KEY, PREFER};
 use crate::request::IdempotencyKeySource;
 use crate::{Client, ClientError, Context, Reply, Request};
 
-/// A conditional write of up to this size asks for the item in the response, which saves a read if
-/// the precondition fails. Larger writes do not, because a successful response would echo the
-/// value.
+/// Largest value size for which a conditional write asks the node to return the item, which saves a
+/// read if the precondition fails. Larger writes do not ask, because a successful response would
+/// echo the value.
 const MAX_ECHOED_VALUE_BYTES: usize = 4096;
 
 /// A request that is sent when awaited and retried when that is safe (see
@@ -88,8 +88,9 @@ impl<T> Call<T> {
         }
     }
 
-    /// Sets the write's idempotency key. The default is a random key. With its own key, an
-    /// application can safely retry a write after a restart. Reads need no key.
+    /// Sets the write's idempotency key, which is random by default. An application that supplies
+    /// the idempotency key can safely retry the write after a restart. Reads need no idempotency
+    /// key.
     pub fn idempotency_key(mut self, key: impl Into<String>) -> Self {
         self.idempotency_key = Some(key.into());
         self.is_key_generated = false;
@@ -99,12 +100,13 @@ impl<T> Call<T> {
 
 /// Options for puts and deletes.
 impl Call<Context> {
-    /// Sets the causal context. The write replaces exactly the versions that it covers. Without a
-    /// context, a `put` replaces nothing and a `delete` removes all current versions.
+    /// Sets the causal context. The write replaces exactly the item versions that the context
+    /// covers. Without a context, a `put` replaces nothing and a `delete` removes all current item
+    /// versions.
     pub fn context(mut self, context: &Context) -> Self {
         match self.request {
-            // A delete without a context would remove versions that the caller has not seen, so
-            // skip it.
+            // Skip a delete whose causal context is empty: sent without a context, the delete would
+            // remove item versions that the caller has not seen.
             Ok(request) if context.is_empty() && request.method == Method::DELETE => {
                 self.local_result = Some(Context::default());
                 self.request = Ok(request);

@@ -35,8 +35,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of pooled idle connections per endpoint, enough for the concurrency of the load
 /// examples.
 pub const MAX_IDLE_CONNECTIONS: usize = 256;
-/// How long to wait after a response for the connection to become reusable. It never does if the
-/// server rejected the request without reading its body.
+/// How long to wait after a response for the connection to become reusable. A connection never
+/// becomes reusable if the server rejected the request without reading the request body.
 pub const REUSE_PATIENCE: Duration = Duration::from_millis(20);
 /// Maximum response size in bytes: enough for a hundred 1 MB siblings in base64, with a margin.
 pub const MAX_REPLY_BYTES: usize = 256 << 20;
@@ -174,13 +174,13 @@ impl Client {
     /// index and the result.
     async fn send_once(&self, request: &Request) -> (usize, Result<Reply, ClientError>) {
         let inner = &*self.inner;
-        let (count, first) = (inner.endpoints.len(), self.preferred_endpoint());
+        let (count, first_index) = (inner.endpoints.len(), self.preferred_endpoint());
         let mut connect_error = None;
         let mut http_request = match self.build_http_request(request) {
             Ok(http_request) => http_request,
-            Err(error) => return (first, Err(error)),
+            Err(error) => return (first_index, Err(error)),
         };
-        for endpoint_index in (first..first + count).map(|index| index % count) {
+        for endpoint_index in (first_index..first_index + count).map(|index| index % count) {
             let endpoint = &inner.endpoints[endpoint_index];
             if let Err(error) = endpoint.prepare_request(&mut http_request, &request.path) {
                 return (endpoint_index, Err(error));
@@ -199,14 +199,14 @@ impl Client {
                     inner.health.record_failure(endpoint_index, Instant::now());
                     return (endpoint_index, Err(error));
                 }
-                Ok(Err(SendError::NotSent(source, unsent))) => {
+                Ok(Err(SendError::NotSent(source, unsent_request))) => {
                     inner.health.record_failure(endpoint_index, Instant::now());
                     connect_error = Some(source);
-                    http_request = *unsent;
+                    http_request = *unsent_request;
                 }
             }
         }
-        (first, Err(self.unreachable_error(connect_error)))
+        (first_index, Err(self.unreachable_error(connect_error)))
     }
 
     /// Builds the error for when no endpoint accepted a connection.
@@ -270,7 +270,7 @@ pub(crate) async fn round_trip(
     mut http_request: hyper::Request<Full<Bytes>>,
 ) -> Result<Reply, SendError> {
     loop {
-        let (mut sender, is_fresh) = match endpoint.take_idle() {
+        let (mut sender, is_new_connection) = match endpoint.take_idle() {
             Some(sender) => (sender, false),
             None => match endpoint.connect().await {
                 Ok(sender) => (sender, true),
@@ -280,8 +280,8 @@ pub(crate) async fn round_trip(
         let mut error = match sender.try_send_request(http_request).await {
             Ok(response) => {
                 let reply = read_response(endpoint, response).await.map_err(SendError::Failed)?;
-                // The connection becomes reusable shortly after the body ends, unless the server
-                // responded without reading the request.
+                // Wait briefly for the connection to become reusable, then return it to the pool.
+                // The wait times out if the server responded without reading the request.
                 if let Ok(Ok(())) = timeout(REUSE_PATIENCE, sender.ready()).await {
                     endpoint.return_to_pool(sender);
                 }
@@ -290,20 +290,20 @@ pub(crate) async fn round_trip(
             Err(error) => error,
         };
         match error.take_message() {
-            Some(unsent) if !is_fresh => http_request = unsent,
-            Some(unsent) => {
+            Some(unsent_request) if !is_new_connection => http_request = unsent_request,
+            Some(unsent_request) => {
                 let source = std::io::Error::other(error.into_error());
-                return Err(SendError::NotSent(source, Box::new(unsent)));
+                return Err(SendError::NotSent(source, Box::new(unsent_request)));
             }
             None => {
-                let broken = ClientError::Broken {
+                let connection_error = ClientError::Broken {
                     endpoint: endpoint.url.clone(),
                     source: error.into_error(),
                 };
-                return Err(if is_fresh {
-                    SendError::Failed(broken)
+                return Err(if is_new_connection {
+                    SendError::Failed(connection_error)
                 } else {
-                    SendError::StaleConnection(broken)
+                    SendError::StaleConnection(connection_error)
                 });
             }
         }

@@ -17,8 +17,8 @@ use crate::headers::{ATTEMPT, SENT, WARNING};
 /// If the wall clock and the monotonic clock diverge by this much, the wall clock was changed or
 /// the machine was suspended.
 const CLOCK_JUMP_THRESHOLD: Duration = Duration::from_secs(1);
-/// How long to omit the retry headers after an endpoint warns that it does not know them. Version
-/// 0.2 nodes log unknown headers.
+/// How long to omit the `Kinfold-Attempt` and `Kinfold-Sent` headers after an endpoint warns about
+/// unknown headers. Nodes on release 0.2 do not know these headers and log them.
 const LEGACY_NODE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// A simultaneous reading of the local monotonic clock and wall clock.
@@ -29,7 +29,8 @@ pub struct ClockReading {
 }
 
 impl ClockReading {
-    /// Returns the time elapsed since `earlier`, or `None` if the two clocks disagree.
+    /// Returns the time elapsed since `earlier`, or `None` if the monotonic clock and the wall
+    /// clock disagree about it.
     fn since(self, earlier: ClockReading) -> Option<Duration> {
         let monotonic = self.monotonic.checked_duration_since(earlier.monotonic)?;
         let wall = earlier.wall + monotonic;
@@ -100,8 +101,8 @@ impl ClusterTime {
             .filter_map(|(node_time, observed_at)| node_time.checked_add(now.since(observed_at)?))
             .collect();
         estimates.sort_unstable();
-        // Use the median, since one node's clock may be wrong. Round down, because a late estimate
-        // is more harmful than an early one.
+        // Use the median of the nodes' clock estimates, since one clock may be wrong. For an even
+        // count take the lower median, because a late estimate is more harmful than an early one.
         let time = *estimates.get(estimates.len().checked_sub(1)? / 2)?;
         time.checked_sub(now.monotonic.saturating_duration_since(reading.monotonic))
     }
@@ -110,14 +111,15 @@ impl ClusterTime {
 /// Tracks the attempt number and first-sent time of one write.
 pub struct AttemptCounter {
     count: AtomicU32,
-    started: ClockReading,
-    /// Cluster time of the first attempt. Fixed once it is known.
+    started_at: ClockReading,
+    /// Time of the write's first attempt by the cluster's clock, as an HTTP date. Once set, all
+    /// retries send the same value.
     first_sent: OnceLock<HeaderValue>,
 }
 
 impl AttemptCounter {
-    pub fn new(started: ClockReading) -> Self {
-        AttemptCounter { count: AtomicU32::new(0), started, first_sent: OnceLock::new() }
+    pub fn new(started_at: ClockReading) -> Self {
+        AttemptCounter { count: AtomicU32::new(0), started_at, first_sent: OnceLock::new() }
     }
 
     /// Counts an attempt and adds its retry headers, unless the endpoint does not support them.
@@ -134,7 +136,7 @@ impl AttemptCounter {
         }
         headers.insert(ATTEMPT, HeaderValue::from(number));
         if self.first_sent.get().is_none()
-            && let Some(first_sent) = time.estimate_at(self.started, now).and_then(to_http_date)
+            && let Some(first_sent) = time.estimate_at(self.started_at, now).and_then(to_http_date)
         {
             self.first_sent.get_or_init(|| first_sent);
         }
@@ -153,8 +155,9 @@ impl AttemptCounter {
 fn to_http_date(time: SystemTime) -> Option<HeaderValue> {
     /// Unix time of the start of the year 9999.
     const MAX_HTTP_DATE_SECS: u64 = 253_370_764_800;
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).ok()?;
-    let text = (since.as_secs() < MAX_HTTP_DATE_SECS).then(|| httpdate::fmt_http_date(time))?;
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+    let text =
+        (since_epoch.as_secs() < MAX_HTTP_DATE_SECS).then(|| httpdate::fmt_http_date(time))?;
     HeaderValue::from_str(&text).ok()
 }
 
@@ -199,11 +202,11 @@ mod tests {
         for (endpoint_index, ahead) in [HOUR, HOUR * 9, HOUR].into_iter().enumerate() {
             observe(&time, endpoint_index, &httpdate::fmt_http_date(start.wall + ahead), start);
         }
-        let started = advance(start, SECOND * 100);
-        let attempts = AttemptCounter::new(started);
-        let expected = httpdate::fmt_http_date(started.wall + HOUR);
+        let started_at = advance(start, SECOND * 100);
+        let attempts = AttemptCounter::new(started_at);
+        let expected = httpdate::fmt_http_date(started_at.wall + HOUR);
         for number in 1..4 {
-            let now = advance(started, SECOND * number);
+            let now = advance(started_at, SECOND * number);
             let headers = next_attempt_headers(&attempts, &time, now);
             assert_eq!(headers, (number.to_string(), Some(expected.clone())));
         }

@@ -68,25 +68,26 @@ pub fn servers(endpoints: &str, access: &Access) -> Result<Vec<DialTarget>, Clie
 impl Endpoint {
     /// Parses `host:port`, or a URL with an optional port.
     pub fn parse(text: &str, access: &Access) -> Result<Self, ClientError> {
-        let invalid = |reason| ClientError::BadEndpoint { endpoint: text.to_owned(), reason };
+        let invalid_endpoint_error =
+            |reason| ClientError::BadEndpoint { endpoint: text.to_owned(), reason };
         let (scheme, rest, default_port) = match text.split_once("://") {
             Some(("http", rest)) => ("http", rest, Some(HTTP_PORT)),
             Some(("https", rest)) => ("https", rest, Some(HTTPS_PORT)),
-            Some(_) => return Err(invalid("the scheme is neither http nor https")),
+            Some(_) => return Err(invalid_endpoint_error("the scheme is neither http nor https")),
             None => ("http", text, None),
         };
         let (authority, prefix) = match rest.find('/') {
-            Some(slash) => rest.split_at(slash),
+            Some(slash_index) => rest.split_at(slash_index),
             None => (rest, ""),
         };
         let prefix = prefix.trim_end_matches('/');
         if prefix.contains(['?', '#']) || format!("{prefix}/").parse::<hyper::Uri>().is_err() {
-            return Err(invalid("the path after the port is invalid"));
+            return Err(invalid_endpoint_error("the path after the port is invalid"));
         }
-        let invalid_address = || invalid("expected a host and a port");
+        let invalid_address = || invalid_endpoint_error("expected a host and a port");
         let uri: hyper::http::uri::Authority = authority.parse().map_err(|_| invalid_address())?;
-        // Do not treat an invalid port as missing, or the request and its access key would go to
-        // the wrong server.
+        // Reject an invalid port instead of using the default port, which would send the request
+        // and its access key to the wrong server.
         let port = match authority.strip_prefix(uri.host()).unwrap_or_default() {
             "" => default_port,
             port => port.strip_prefix(':').and_then(|port| port.parse().ok()),
@@ -100,14 +101,17 @@ impl Endpoint {
             "https" => {
                 let server_name = uri.host().trim_start_matches('[').trim_end_matches(']');
                 let target = DialTarget::tls(address, server_name, access.authorities());
-                target.map_err(|_| invalid("the host is not a valid TLS server name"))?
+                target.map_err(|_| {
+                    invalid_endpoint_error("the host is not a valid TLS server name")
+                })?
             }
             _ => DialTarget::plain(address),
         };
         Ok(Endpoint {
             url: format!("{scheme}://{authority}{prefix}"),
             target,
-            host: HeaderValue::from_str(authority).map_err(|_| invalid("the URL is not ASCII"))?,
+            host: HeaderValue::from_str(authority)
+                .map_err(|_| invalid_endpoint_error("the URL is not ASCII"))?,
             prefix: prefix.to_owned(),
             idle: Mutex::default(),
         })
@@ -176,7 +180,8 @@ impl Endpoint {
             http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                // Only log here: a request in flight on this connection gets its own error.
+                // Only log the connection error: a request in flight on this connection gets its
+                // own error.
                 tracing::debug!(%error, "connection closed with an error");
             }
         });

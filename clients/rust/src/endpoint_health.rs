@@ -14,8 +14,8 @@ pub const INITIAL_HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// Transfer rate assumed when extending the hedge delay for a large request body, to allow for a
 /// slow network or disk.
 const ASSUMED_BYTES_PER_SECOND: f64 = 10e6;
-/// Hedge tokens earned per completed request. Limits unsuccessful hedges to a fraction that an
-/// overloaded cluster barely notices.
+/// Tokens added to the hedging budget per completed request; each hedged request costs one token.
+/// This limits useless hedges to 10 % of requests.
 pub const HEDGE_RATIO: f64 = 0.1;
 /// Capacity of the hedging token bucket, for the burst when a node starts to hang. Once one hedge
 /// succeeds, the node is known to be hung, and other requests fail over without a token.
@@ -87,7 +87,8 @@ impl LatencyEstimator {
 struct EndpointStatus {
     /// Time of the endpoint's latest response.
     last_response: Option<Instant>,
-    /// When the endpoint stopped responding. It is tried last until it responds again.
+    /// When the endpoint stopped responding, if it is suspected to be down. A suspected endpoint is
+    /// tried last until it responds again.
     suspected_since: Option<Instant>,
     latency_estimates: [LatencyEstimator; RequestClass::COUNT],
 }
@@ -126,8 +127,8 @@ impl EndpointHealth {
         state.last_response = Some(now);
         let status = &mut state.endpoints[endpoint_index];
         (status.last_response, status.suspected_since) = (Some(now), None);
-        if let Some((kind, latency)) = latency {
-            status.latency_estimates[kind as usize].add_sample(latency.as_secs_f64());
+        if let Some((request_class, latency)) = latency {
+            status.latency_estimates[request_class as usize].add_sample(latency.as_secs_f64());
         }
     }
 
@@ -149,8 +150,8 @@ impl EndpointHealth {
         self.is_hung(endpoint_index, since)
     }
 
-    /// Returns true if the endpoint is suspected and has not responded after `since`, while another
-    /// endpoint has responded since the suspicion began.
+    /// Returns true if the endpoint appears hung: it is suspected to be down, it has not responded
+    /// after `since`, and another endpoint has responded since the suspicion began.
     pub fn is_hung(&self, endpoint_index: usize, since: Instant) -> bool {
         let state = self.state();
         let status = &state.endpoints[endpoint_index];
@@ -187,12 +188,13 @@ impl EndpointHealth {
     pub fn hedge_delay(
         &self,
         endpoint_index: usize,
-        kind: RequestClass,
+        request_class: RequestClass,
         body_bytes: usize,
     ) -> Duration {
-        let estimate =
-            self.state().endpoints[endpoint_index].latency_estimates[kind as usize].hedge_delay();
-        estimate.max(kind.min_hedge_delay())
+        let estimate = self.state().endpoints[endpoint_index].latency_estimates
+            [request_class as usize]
+            .hedge_delay();
+        estimate.max(request_class.min_hedge_delay())
             + Duration::from_secs_f64(body_bytes as f64 / ASSUMED_BYTES_PER_SECOND)
     }
 

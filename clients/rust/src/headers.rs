@@ -29,12 +29,12 @@ pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// Returns true for `application/json` and for media types with the `+json` suffix (RFC 6839).
 pub fn is_json(content_type: &str) -> bool {
-    let essence = content_type.split(';').next().unwrap_or_default().trim();
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
     let ends_with = |suffix: &str| {
-        let start = essence.len().checked_sub(suffix.len());
+        let start = media_type.len().checked_sub(suffix.len());
         start
-            .and_then(|start| essence.get(start..))
+            .and_then(|start| media_type.get(start..))
             .is_some_and(|tail| tail.eq_ignore_ascii_case(suffix))
     };
-    essence.eq_ignore_ascii_case("application/json") || ends_with("+json")
+    media_type.eq_ignore_ascii_case("application/json") || ends_with("+json")
 }

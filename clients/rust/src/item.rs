@@ -30,7 +30,7 @@ impl Context {
         &self.token
     }
 
-    /// Returns true if the context covers no versions.
+    /// Returns true if the causal context covers no item versions.
     pub fn is_empty(&self) -> bool {
         self.token.is_empty()
     }
@@ -62,7 +62,7 @@ impl Context {
     }
 }
 
-/// Compares only the tokens, not the ETags or versions.
+/// Compares only the causal context tokens, ignoring the ETags and item versions.
 impl PartialEq for Context {
     fn eq(&self, other: &Self) -> bool {
         self.token == other.token
@@ -109,11 +109,12 @@ pub struct Value {
 /// One of several concurrent versions of an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sibling {
-    /// `None` if this version is a tombstone that is concurrent with other writes.
+    /// The sibling's value, or `None` if the sibling is a tombstone (a delete that was concurrent
+    /// with other writes).
     pub value: Option<Value>,
     /// Write time (RFC 3339), by the clock of the coordinating node.
     pub written_at: String,
-    /// Unique id of the write that created this version.
+    /// Unique id of the write that created this sibling.
     pub dot: String,
 }
 
@@ -144,8 +145,8 @@ impl Item {
         single.into_iter().chain(sibling_values)
     }
 
-    /// Parses the response to a GET. Fails if it is a range query page, which happens when the
-    /// table has sort keys and none was given.
+    /// Parses the response to a single-item GET. Fails if the response is a range query page, which
+    /// happens when the table has sort keys and no sort key was given.
     pub(crate) fn from_get_reply(reply: Reply) -> Result<Self, ClientError> {
         if reply.status == StatusCode::OK && reply.header(SIBLINGS.as_str()).is_none() {
             return Err(ClientError::Refused(Problem::bad_request(

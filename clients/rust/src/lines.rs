@@ -38,30 +38,33 @@ impl Client {
             endpoint.prepare_request(&mut http_request, request.path())?;
             let timed_out =
                 || ClientError::TimedOut { endpoint: endpoint.url.clone(), after: idle_timeout };
-            let broken = |source| ClientError::Broken { endpoint: endpoint.url.clone(), source };
+            let connection_error =
+                |source| ClientError::Broken { endpoint: endpoint.url.clone(), source };
             let response = timeout(idle_timeout, sender.send_request(http_request)).await;
-            let response = response.map_err(|_| timed_out())?.map_err(broken)?;
+            let response = response.map_err(|_| timed_out())?.map_err(connection_error)?;
             if !response.status().is_success() {
                 return read_response(endpoint, response).await;
             }
             let (parts, mut body) = response.into_parts();
             let mut buffer = BytesMut::new();
             // Number of buffered bytes already searched for a newline.
-            let mut scanned = 0;
+            let mut scanned_bytes = 0;
             while let Some(frame) =
                 timeout(idle_timeout, body.frame()).await.map_err(|_| timed_out())?
             {
                 // Ignore trailers.
-                let Ok(data) = frame.map_err(broken)?.into_data() else {
+                let Ok(data) = frame.map_err(connection_error)?.into_data() else {
                     continue;
                 };
                 buffer.extend_from_slice(&data);
-                while let Some(end) = buffer[scanned..].iter().position(|byte| *byte == b'\n') {
-                    let line = buffer.split_to(scanned + end + 1);
-                    on_line(&line[..scanned + end]);
-                    scanned = 0;
+                while let Some(newline_offset) =
+                    buffer[scanned_bytes..].iter().position(|byte| *byte == b'\n')
+                {
+                    let line = buffer.split_to(scanned_bytes + newline_offset + 1);
+                    on_line(&line[..scanned_bytes + newline_offset]);
+                    scanned_bytes = 0;
                 }
-                scanned = buffer.len();
+                scanned_bytes = buffer.len();
                 if buffer.len() > MAX_REPLY_BYTES {
                     return Err(line_too_long(endpoint));
                 }

@@ -68,8 +68,8 @@ impl Call<Page> {
         self.parameter("reverse", true)
     }
 
-    /// Lists the items before `key`, in descending order. Use it instead of `start`, `end` or a
-    /// cursor.
+    /// Lists the items whose sort key is below that of `key`, in descending order. Use this method
+    /// instead of `start`, `end` or a cursor.
     pub fn before(self, key: &Key) -> Self {
         self.end(key.sort.as_deref().unwrap_or_default()).reverse()
     }

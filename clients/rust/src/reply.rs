@@ -80,11 +80,12 @@ impl Problem {
         }
     }
 
-    /// Updates `stored` to cover all attempts of the write, given whether any of them may have been
-    /// applied.
+    /// Sets the problem's `stored` field to describe all attempts of the write. `may_be_stored`
+    /// says whether any attempt may have been applied.
     pub(crate) fn with_write_outcome(mut self, may_be_stored: bool) -> Self {
         let may_be_stored = match &*self.code {
-            // These error codes already account for all attempts.
+            // Ignore earlier attempts for these error codes: the node's response already accounts
+            // for all attempts of the write.
             "precondition_failed" | "operation_refused" => false,
             "outcome_forgotten" => true,
             _ => may_be_stored || self.may_be_stored(),
@@ -96,7 +97,7 @@ impl Problem {
 
     /// Returns true if the write may have been applied despite this error.
     pub fn may_be_stored(&self) -> bool {
-        // A missing field means unknown, because the response may come from a proxy.
+        // Treat a missing `stored` field as "maybe", because the response may come from a proxy.
         self.stored != "no"
     }
 }

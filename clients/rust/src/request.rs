@@ -32,9 +32,9 @@ pub struct Request {
 pub(crate) enum IdempotencyKeySource {
     #[default]
     Unset,
-    /// The caller supplied the key and may have sent the write before.
+    /// The caller supplied the idempotency key, and may have sent the write before.
     Caller,
-    /// The client generated the key, so the write has never been sent.
+    /// The client generated the idempotency key, so the write has never been sent before.
     Generated,
 }
 
@@ -45,7 +45,7 @@ impl Request {
     }
 
     /// Classifies the request for latency estimation.
-    pub(crate) fn kind(&self) -> RequestClass {
+    pub(crate) fn request_class(&self) -> RequestClass {
         let is_single_item =
             self.ring_position.is_some() || self.key_source != IdempotencyKeySource::Unset;
         match self.method {

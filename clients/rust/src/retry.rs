@@ -32,18 +32,18 @@ impl InFlightAttempts<'_> {
             sleep_until(deadline).await;
             return None;
         }
-        let first = poll_fn(|context| {
-            for (attempt, slot) in self.0.iter_mut().enumerate() {
+        let first_completion = poll_fn(|context| {
+            for (attempt_index, slot) in self.0.iter_mut().enumerate() {
                 if let Some(future) = slot
                     && let Poll::Ready(result) = future.as_mut().poll(context)
                 {
                     *slot = None;
-                    return Poll::Ready((attempt, result));
+                    return Poll::Ready((attempt_index, result));
                 }
             }
             Poll::Pending
         });
-        timeout_at(deadline, first).await.ok()
+        timeout_at(deadline, first_completion).await.ok()
     }
 }
 
@@ -82,7 +82,7 @@ impl Client {
         }
         let inner = &*self.inner;
         let profile = RequestProfile {
-            kind: request.kind(),
+            kind: request.request_class(),
             is_write: !request.is_read(),
             is_item_write: request.key_source != IdempotencyKeySource::Unset,
             body_bytes: request.body.len(),
@@ -101,19 +101,20 @@ impl Client {
             retry_state.next_step(Instant::now(), || self.endpoint_order(request))
         {
             if let Some((endpoint_index, attempt_kind)) = step.send {
-                let (outgoing, attempts) = match attempt_kind {
+                let (outgoing_request, attempts) = match attempt_kind {
                     AttemptKind::Request => (request, attempts),
                     AttemptKind::HealthProbe => (&health_probe, None),
                 };
                 attempt_endpoints.push(endpoint_index);
-                let future = self.send_to(endpoint_index, outgoing, attempts);
+                let future = self.send_to(endpoint_index, outgoing_request, attempts);
                 in_flight.0.push(Some(Box::pin(future)));
             }
-            let Some((attempt, result)) = in_flight.next_completed(step.wait_until).await else {
+            let Some((attempt_index, result)) = in_flight.next_completed(step.wait_until).await
+            else {
                 continue;
             };
-            let endpoint_index = result.is_ok().then_some(attempt_endpoints[attempt]);
-            if retry_state.on_result(attempt, result, Instant::now()) {
+            let endpoint_index = result.is_ok().then_some(attempt_endpoints[attempt_index]);
+            if retry_state.on_result(attempt_index, result, Instant::now()) {
                 endpoint_index
                     .into_iter()
                     .for_each(|endpoint_index| self.set_preferred_endpoint(endpoint_index));
@@ -122,9 +123,9 @@ impl Client {
         }
         let may_be_stored = retry_state.may_be_stored();
         let result = retry_state.result().unwrap_or_else(|| {
-            let last = attempt_endpoints.last().copied().unwrap_or_default();
+            let last_endpoint_index = attempt_endpoints.last().copied().unwrap_or_default();
             Err(ClientError::TimedOut {
-                endpoint: inner.endpoints[last].url.clone(),
+                endpoint: inner.endpoints[last_endpoint_index].url.clone(),
                 after: inner.timeout,
             })
         });
@@ -161,8 +162,8 @@ impl Client {
                     time.observe(endpoint_index, &reply.headers, wall_clock::read_clocks);
                     Ok(reply)
                 }
-                // A pooled connection was closed while idle, and the others probably were too.
-                // Reconnect without marking the node as failed.
+                // Clear the pool and retry without marking the node as failed: one pooled
+                // connection was closed while idle, so the others probably were too.
                 Err(SendError::StaleConnection(_)) => {
                     endpoint.clear_pool();
                     continue;

@@ -60,7 +60,8 @@ pub(crate) enum AttemptKind {
 pub(crate) struct RetryStep {
     /// The endpoint index and the kind of attempt to start, if any.
     pub send: Option<(usize, AttemptKind)>,
-    /// Deadline for waiting on the in-flight attempts before asking for the next step.
+    /// How long to wait for the in-flight attempts: at this deadline, the caller must call
+    /// `next_step` again.
     pub wait_until: Instant,
 }
 
@@ -83,7 +84,7 @@ pub(crate) struct RequestProfile {
 
 struct Attempt {
     endpoint_index: usize,
-    started: Instant,
+    started_at: Instant,
     attempt_kind: AttemptKind,
     is_in_flight: bool,
     /// Whether the node may have received the request.
@@ -100,14 +101,14 @@ pub(crate) struct RetryState<'s> {
     current_attempt: Option<usize>,
     /// Whether a health probe to the current attempt's node is outstanding.
     is_probing: bool,
-    /// When the next step is due, unless a result arrives first.
+    /// When to next probe, hedge or retry, unless an attempt's result arrives first.
     next_step_at: Instant,
-    /// Endpoints not yet tried in this round.
+    /// Endpoints not yet tried in the current round (one pass over all endpoints).
     untried_endpoints: VecDeque<usize>,
-    /// Whether any endpoint received the request in this round. If none did, the round counts as
-    /// one attempt.
+    /// Whether any endpoint received the request in the current pass over the endpoints. If none
+    /// did, the whole pass counts as one attempt.
     was_sent_this_round: bool,
-    tries: usize,
+    attempt_count: usize,
     used_hedge_token: bool,
     busy_responses: usize,
     backoff: Duration,
@@ -125,18 +126,18 @@ impl<'s> RetryState<'s> {
         now: Instant,
         jitter: fn() -> f64,
     ) -> Self {
-        let timeouts = if profile.retry_transient { DEADLINE_TIMEOUT_MULTIPLE } else { 1 };
+        let timeout_multiple = if profile.retry_transient { DEADLINE_TIMEOUT_MULTIPLE } else { 1 };
         RetryState {
             health,
             profile: RequestProfile { timeout: profile.timeout + profile.long_poll, ..profile },
-            deadline: now + profile.timeout * timeouts + profile.long_poll,
+            deadline: now + profile.timeout * timeout_multiple + profile.long_poll,
             attempts: Vec::new(),
             current_attempt: None,
             is_probing: false,
             next_step_at: now,
             untried_endpoints: VecDeque::new(),
             was_sent_this_round: false,
-            tries: 0,
+            attempt_count: 0,
             used_hedge_token: false,
             busy_responses: 0,
             backoff: INITIAL_BACKOFF,
@@ -146,8 +147,8 @@ impl<'s> RetryState<'s> {
         }
     }
 
-    /// Returns the next step, or `None` once the deadline or the attempt limit is reached. `order`
-    /// supplies the endpoints for a new round.
+    /// Returns what to send next and how long to wait, or `None` once the deadline or the attempt
+    /// limit is reached. `order` lists the endpoints for a new pass over all endpoints.
     pub fn next_step(
         &mut self,
         now: Instant,
@@ -159,7 +160,9 @@ impl<'s> RetryState<'s> {
         {
             send = self.on_overdue(current_attempt, now);
         }
-        if now >= self.deadline || (self.current_attempt.is_none() && self.tries >= MAX_TRIES) {
+        if now >= self.deadline
+            || (self.current_attempt.is_none() && self.attempt_count >= MAX_TRIES)
+        {
             return None;
         }
         if self.current_attempt.is_none() && now >= self.next_step_at {
@@ -169,7 +172,7 @@ impl<'s> RetryState<'s> {
             }
             let endpoint_index = self.untried_endpoints.pop_front()?;
             self.current_attempt = Some(self.attempts.len());
-            self.tries += 1;
+            self.attempt_count += 1;
             self.start_attempt(endpoint_index, AttemptKind::Request, now);
             self.next_step_at = now + self.hedge_delay(endpoint_index);
             send = Some((endpoint_index, AttemptKind::Request));
@@ -182,11 +185,11 @@ impl<'s> RetryState<'s> {
         &mut self,
         endpoint_index: usize,
         attempt_kind: AttemptKind,
-        started: Instant,
+        started_at: Instant,
     ) {
         self.attempts.push(Attempt {
             endpoint_index,
-            started,
+            started_at,
             attempt_kind,
             is_in_flight: true,
             was_sent: true,
@@ -212,17 +215,18 @@ impl<'s> RetryState<'s> {
     /// Handles an overdue response by waiting longer, probing the node or failing over. Returns the
     /// health probe to send, if any.
     fn on_overdue(&mut self, current_attempt: usize, now: Instant) -> Option<(usize, AttemptKind)> {
-        let Attempt { endpoint_index, started, .. } = self.attempts[current_attempt];
-        let (waited, timeout) = (now - started, self.profile.timeout);
+        let Attempt { endpoint_index, started_at, .. } = self.attempts[current_attempt];
+        let (elapsed, timeout) = (now - started_at, self.profile.timeout);
         let is_long_poll = !self.profile.long_poll.is_zero();
         let probe_timeout = match self.profile.kind {
             RequestClass::Write => WRITE_PROBE_TIMEOUT,
             _ => PROBE_TIMEOUT,
         };
-        // Reads can be hedged freely. A hedged write would execute twice, and nodes collapse the
-        // duplicates only after later writes, so keep waiting as long as the node is alive.
-        let may_be_alive = !self.is_probing && !self.health.is_hung(endpoint_index, started);
-        if (is_long_poll || self.profile.is_write) && waited < timeout && may_be_alive {
+        // For a write or long poll, keep waiting and probe the node instead of hedging, as long as
+        // the node may be alive. A hedged write would execute twice, and nodes collapse the
+        // duplicates only after later writes.
+        let may_be_alive = !self.is_probing && !self.health.is_hung(endpoint_index, started_at);
+        if (is_long_poll || self.profile.is_write) && elapsed < timeout && may_be_alive {
             let hedge_delay = self.hedge_delay(endpoint_index);
             if let Some(last_response) = self.health.last_response(endpoint_index)
                 && last_response + hedge_delay > now
@@ -234,22 +238,22 @@ impl<'s> RetryState<'s> {
             (self.is_probing, self.next_step_at) = (true, now + probe_timeout);
             return Some((endpoint_index, AttemptKind::HealthProbe));
         }
-        let since = if self.is_probing { now - probe_timeout } else { started };
+        let since = if self.is_probing { now - probe_timeout } else { started_at };
         let is_hung = self.health.record_timeout(endpoint_index, since, now)
             || (self.is_probing && is_long_poll);
-        // A hung node has received the request and may still process it.
+        // Count the request as sent: a hung node has received the request and may still process it.
         self.was_sent_this_round = true;
-        let may_try = self.tries < MAX_TRIES;
-        if waited >= timeout || (is_hung && may_try) {
+        let has_attempts_left = self.attempt_count < MAX_TRIES;
+        if elapsed >= timeout || (is_hung && has_attempts_left) {
             self.fail_over(now, None);
         } else if !self.untried_endpoints.is_empty()
-            && may_try
+            && has_attempts_left
             && self.health.try_take_hedge_token()
         {
             self.used_hedge_token = true;
             self.fail_over(now, None);
         } else {
-            self.next_step_at = (now + self.hedge_delay(endpoint_index)).min(started + timeout);
+            self.next_step_at = (now + self.hedge_delay(endpoint_index)).min(started_at + timeout);
         }
         None
     }
@@ -263,9 +267,9 @@ impl<'s> RetryState<'s> {
                 retry_after.unwrap_or_default() + self.backoff.mul_f64((self.jitter)());
             self.backoff *= 2;
             self.untried_endpoints.clear();
-            self.tries += usize::from(!self.was_sent_this_round);
+            self.attempt_count += usize::from(!self.was_sent_this_round);
             if !self.profile.retry_transient {
-                self.tries = MAX_TRIES;
+                self.attempt_count = MAX_TRIES;
             }
         }
     }
@@ -274,13 +278,13 @@ impl<'s> RetryState<'s> {
     /// is final.
     pub fn on_result(
         &mut self,
-        attempt: usize,
+        attempt_index: usize,
         result: Result<Reply, AttemptFailure>,
         now: Instant,
     ) -> bool {
-        self.attempts[attempt].is_in_flight = false;
-        let Attempt { endpoint_index, started, attempt_kind, .. } = self.attempts[attempt];
-        let is_newest = self.current_attempt == Some(attempt);
+        self.attempts[attempt_index].is_in_flight = false;
+        let Attempt { endpoint_index, started_at, attempt_kind, .. } = self.attempts[attempt_index];
+        let is_latest_attempt = self.current_attempt == Some(attempt_index);
         match result {
             Ok(_) if attempt_kind == AttemptKind::HealthProbe => {
                 self.health.record_response(endpoint_index, now, None);
@@ -291,7 +295,7 @@ impl<'s> RetryState<'s> {
             Err(AttemptFailure { error, was_sent }) => {
                 self.health.record_failure(endpoint_index, now);
                 let is_final = matches!(error, ClientError::NoNode { .. });
-                self.attempts[attempt].was_sent = was_sent;
+                self.attempts[attempt_index].was_sent = was_sent;
                 // Keep the most informative result: a response, then a failure after sending, then
                 // a failure to connect.
                 let is_more_informative = match &self.best_result {
@@ -304,13 +308,15 @@ impl<'s> RetryState<'s> {
                 }
                 self.may_be_stored |= was_sent && self.profile.is_write;
                 self.was_sent_this_round |= was_sent;
-                self.tries -= usize::from(!was_sent);
-                if is_newest {
+                self.attempt_count -= usize::from(!was_sent);
+                if is_latest_attempt {
                     self.fail_over(now, None);
                 }
                 is_final
             }
-            Ok(reply) if is_state_dependent(reply.status) && self.was_resent_after(attempt) => {
+            Ok(reply)
+                if is_state_dependent(reply.status) && self.was_resent_after(attempt_index) =>
+            {
                 self.health.record_response(endpoint_index, now, None);
                 false
             }
@@ -320,17 +326,20 @@ impl<'s> RetryState<'s> {
                 self.may_be_stored |= is_failure && reply.problem().is_outcome_unknown();
                 let is_transient = self.profile.retry_transient && is_transient(reply.status);
                 let is_latency_sample = !is_transient && self.profile.long_poll.is_zero();
-                let latency = is_latency_sample.then_some((self.profile.kind, now - started));
+                let latency = is_latency_sample.then_some((self.profile.kind, now - started_at));
                 self.health.record_response(endpoint_index, now, latency);
                 if !is_transient {
-                    self.health.refill_hedge_tokens(self.used_hedge_token && is_newest);
+                    self.health.refill_hedge_tokens(self.used_hedge_token && is_latest_attempt);
                     self.best_result = Some(Ok(reply));
                     return true;
                 }
-                // A node that is starting up is no sign of cluster-wide overload.
+                // Count the response as a sign of cluster-wide overload, unless the node is merely
+                // not ready.
                 self.busy_responses += usize::from(reply.problem().code != "not_ready");
-                if is_newest {
-                    // Rate limits are cluster-wide, so another endpoint would not help.
+                if is_latest_attempt {
+                    // Back off before failing over if another endpoint would not help: on a rate
+                    // limit (which is cluster-wide), after repeated overload responses, or if no
+                    // endpoint is left.
                     let is_cluster_wide = reply.status == StatusCode::TOO_MANY_REQUESTS
                         || self.busy_responses >= CLUSTER_BUSY_THRESHOLD
                         || self.untried_endpoints.is_empty();
@@ -343,10 +352,11 @@ impl<'s> RetryState<'s> {
     }
 
     /// Returns true if the request is a single-item write that was retried after the given attempt.
-    fn was_resent_after(&self, attempt: usize) -> bool {
-        let mut later = self.attempts[attempt + 1..].iter();
+    fn was_resent_after(&self, attempt_index: usize) -> bool {
+        let mut later_attempts = self.attempts[attempt_index + 1..].iter();
         self.profile.is_item_write
-            && later.any(|other| other.was_sent && other.attempt_kind == AttemptKind::Request)
+            && later_attempts
+                .any(|other| other.was_sent && other.attempt_kind == AttemptKind::Request)
     }
 
     fn has_request_in_flight(&self) -> bool {

@@ -17,8 +17,8 @@ use crate::{Client, Reply, Request};
 /// Interval between ring refreshes. Membership changes are rare, and a stale ring costs only a
 /// forwarding hop.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Refresh interval while an endpoint is suspected, so that it is used again soon after it
-/// recovers.
+/// Interval between hash ring refreshes while an endpoint is suspected to be down, so that the
+/// endpoint is used again soon after it recovers.
 const REFRESH_INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(1);
 /// Timeout for fetching the ring from one endpoint. A healthy node needs only milliseconds.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,9 +36,9 @@ impl RingPosition {
         hash.update(table);
         hash.update([0]);
         hash.update(partition_key);
-        let mut first = [0; 4];
-        first.copy_from_slice(&hash.finalize()[..4]);
-        RingPosition { position: u32::from_be_bytes(first) }
+        let mut hash_prefix = [0; 4];
+        hash_prefix.copy_from_slice(&hash.finalize()[..4]);
+        RingPosition { position: u32::from_be_bytes(hash_prefix) }
     }
 
     /// Returns the partition of this position. `partitions` must be a power of two.
@@ -148,25 +148,27 @@ impl Client {
         }
     }
 
-    /// Fetches the ring from every endpoint that is unidentified or suspected, or from the
-    /// preferred endpoint if there are none.
+    /// Fetches the hash ring from every endpoint whose node name is unknown or that is suspected to
+    /// be down. If there is no such endpoint, asks the preferred endpoint.
     async fn refresh_ring(&self) {
         let (ring, health) = (&self.inner.ring, &self.inner.health);
         let mut node_names = ring.node_names(self.inner.endpoints.len());
         let needs_query = |endpoint_index: &usize| {
             node_names[*endpoint_index].is_none() || health.is_suspected(*endpoint_index)
         };
-        let mut to_query: Vec<usize> = (0..node_names.len()).filter(needs_query).collect();
-        if to_query.is_empty() {
-            to_query.push(self.preferred_endpoint());
+        let mut endpoints_to_query: Vec<usize> =
+            (0..node_names.len()).filter(needs_query).collect();
+        if endpoints_to_query.is_empty() {
+            endpoints_to_query.push(self.preferred_endpoint());
         }
-        let mut newest = None;
-        for endpoint_index in to_query {
+        let mut latest_ring = None;
+        for endpoint_index in endpoints_to_query {
             let request = Request::get("/v1/cluster/ring");
             let response =
                 timeout(FETCH_TIMEOUT, self.send_to(endpoint_index, &request, None)).await;
             let Ok(Ok(reply)) = response else {
-                // Forget the name, because a different node may come up at this address.
+                // Forget this endpoint's node name, because a different node may come up at the
+                // same address.
                 node_names[endpoint_index] = None;
                 health.record_failure(endpoint_index, Instant::now());
                 continue;
@@ -177,10 +179,10 @@ impl Client {
             let parsed = reply.status.is_success().then(|| reply.json::<RingResponse>());
             if let Some(Ok(document)) = parsed {
                 node_names[endpoint_index] = Some(document.node.clone());
-                newest = Some(document);
+                latest_ring = Some(document);
             }
         }
-        if let Some(document) = newest {
+        if let Some(document) = latest_ring {
             ring.update(&document, node_names);
         }
     }

@@ -73,7 +73,8 @@ impl Client {
         let request = Request::delete(path).query("confirm", name);
         let reply = self.send_with_retries(&request).await?;
         let problem = reply.problem();
-        // An earlier attempt of this call may have deleted the table.
+        // Treat `no_such_table` as success: an earlier attempt of this call may have deleted the
+        // table.
         if reply.status.is_success() || problem.code == "no_such_table" {
             Ok(())
         } else {
@@ -90,8 +91,8 @@ impl Table {
         Call::new(&self.client, self.route_by_key(&key, request), Item::from_get_reply)
     }
 
-    /// Writes a value. The returned causal context covers this write and the versions that it
-    /// replaced.
+    /// Writes a value. The returned causal context covers this write and the item versions that the
+    /// write replaced.
     pub fn put(&self, key: impl Into<Key>, value: impl Into<Bytes>) -> Call<Context> {
         let key = key.into();
         let request = Request::put(self.path(&key), value);

@@ -86,8 +86,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Returns the item from the read set, if it has been read. The commit verifies that it is
-    /// unchanged.
+    /// Returns the item from the transaction's read set, or `None` if the transaction has not read
+    /// the item.
     fn cached_read(&self, table: &str, key: &Key) -> Option<&Item> {
         let mut read_set = self.read_set.iter();
         let (_, _, item) =
@@ -148,7 +148,8 @@ impl Transaction {
             response.status >= 400 && ![FAILED_DEPENDENCY, 404, 503].contains(&response.status)
         };
         match results.find(is_rejection) {
-            // No entry was rejected, so an item was locked or unavailable.
+            // Retry if no entry of the transaction was rejected: the abort was then caused by a
+            // locked or unavailable item.
             None => {
                 CommitFailure { error: ClientError::Refused(reply.problem()), is_retryable: true }
             }

@@ -23,11 +23,13 @@ const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(60);
 /// Returns the attempt limit for an update that failed with `problem`, or 0 if it is not retryable.
 fn max_attempts_for(problem: &Problem, item: &Item) -> usize {
     let is_retryable = match &*problem.code {
-        // Strict table: another client changed the item after it was read.
+        // Retry on a strict table: another client changed the item after this client read it.
         "precondition_failed" => return MAX_CAS_ATTEMPTS,
-        // Concurrent writers created too many siblings, which must be read and merged first.
+        // Retry: concurrent writers created too many siblings, which the next attempt reads and
+        // merges.
         "too_many_siblings" => true,
-        // The item may have expired since the read. The retry then finds it absent.
+        // Retry only if the item may have expired since the read. The next attempt then finds the
+        // item absent.
         "bad_request" => {
             let expiry = item.expires.as_deref().map(humantime::parse_rfc3339_weak);
             matches!(expiry, Some(Ok(expiry)) if expiry < wall_clock::now() + CLOCK_SKEW_TOLERANCE)

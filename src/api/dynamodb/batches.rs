@@ -75,7 +75,7 @@ fn parse_gets<'j>(
         });
     }
     validator.finish()?;
-    match by_table.iter().map(|gets| gets.keys.len()).sum() {
+    match by_table.iter().map(|table_gets| table_gets.keys.len()).sum() {
         0..=MAX_BATCH_GETS => Ok(by_table),
         _ => Err(error::too_many_items("BatchGetItem")),
     }
@@ -89,9 +89,9 @@ pub async fn batch_get_item(
     let mut capacity = ConsumedCapacity::from_request(&mut validator, request)?;
     let by_table = parse_gets(request, validator)?;
     let mut locations: Vec<ItemLocation> = Vec::new();
-    for gets in &by_table {
-        let table = parse_table_name(&gets.table_ref, "requestItems")?;
-        for key in &gets.keys {
+    for table_gets in &by_table {
+        let table = parse_table_name(&table_gets.table_ref, "requestItems")?;
+        for key in &table_gets.keys {
             locations.push(context.prepare_read(&table, &json::parse_item(key.get().as_bytes())?)?);
         }
     }
@@ -104,9 +104,9 @@ pub async fn batch_get_item(
     let mut results = locations.iter().zip(results.await);
     let (mut responses, mut unprocessed) = (JsonObject::default(), JsonObject::default());
     let (mut bytes, mut failures) = (0, Vec::new());
-    for gets in by_table {
+    for table_gets in by_table {
         let (mut items, mut unprocessed_keys) = (Vec::new(), Vec::new());
-        for (key, (location, response)) in gets.keys.iter().zip(results.by_ref()) {
+        for (key, (location, response)) in table_gets.keys.iter().zip(results.by_ref()) {
             match item_from_response(response) {
                 Ok(item) => {
                     bytes += item
@@ -117,7 +117,7 @@ pub async fn batch_get_item(
                         .map_or(0, size_of_item);
                     match bytes {
                         0..=MAX_RESPONSE_BYTES => {
-                            items.extend(gets.read_options.render_item(
+                            items.extend(table_gets.read_options.render_item(
                                 context,
                                 &mut capacity,
                                 location,
@@ -133,7 +133,7 @@ pub async fn batch_get_item(
                 }
             }
         }
-        responses = responses.with_list(&gets.table_ref, items);
+        responses = responses.with_list(&table_gets.table_ref, items);
         if !unprocessed_keys.is_empty() {
             let echoed_params = [
                 "AttributesToGet",
@@ -142,11 +142,13 @@ pub async fn batch_get_item(
                 "ProjectionExpression",
             ];
             let echo_param = |retry_request: JsonObject, name| {
-                retry_request.with_json(name, gets.request.raw_json(name))
+                retry_request.with_json(name, table_gets.request.raw_json(name))
             };
             let retry_request = echoed_params.into_iter().fold(JsonObject::default(), echo_param);
-            unprocessed = unprocessed
-                .with_object(&gets.table_ref, retry_request.with_list("Keys", unprocessed_keys));
+            unprocessed = unprocessed.with_object(
+                &table_gets.table_ref,
+                retry_request.with_list("Keys", unprocessed_keys),
+            );
         }
     }
     check_failures(failures, locations.len())?;
@@ -157,8 +159,8 @@ pub async fn batch_get_item(
 /// Returns an error if all `item_count` items failed or if any failure is not retryable.
 fn check_failures(failures: Vec<Error>, item_count: usize) -> Result<()> {
     let all_failed = failures.len() == item_count;
-    let fatal = failures.into_iter().find(|error| all_failed || !is_retryable(error));
-    fatal.map_or(Ok(()), Err)
+    let fatal_error = failures.into_iter().find(|error| all_failed || !is_retryable(error));
+    fatal_error.map_or(Ok(()), Err)
 }
 
 /// Parses the requests of a `BatchWriteItem`, grouped by table name or ARN.
@@ -172,7 +174,7 @@ fn parse_writes<'j>(
         parse_table_name(table_ref, "requestItems")?;
         let requests: Vec<&RawValue> = tables.get(table_ref)?.unwrap_or_default();
         if !(1..=MAX_BATCH_WRITES).contains(&requests.len()) {
-            let displayed = format!(
+            let displayed_value = format!(
                 "{{{table_ref}={}}}",
                 truncate_list(tables.raw_json(table_ref).unwrap_or("[]"))
             );
@@ -181,7 +183,7 @@ fn parse_writes<'j>(
                 error::below_minimum("length", 1),
             );
             validator.add_violation(
-                Some(displayed),
+                Some(displayed_value),
                 "requestItems",
                 error::map_value_constraint(too_long.message, too_short.message),
             );
@@ -197,14 +199,14 @@ fn parse_writes<'j>(
 
 fn parse_write_request(table: &str, request: &RawValue) -> Result<WriteRequest> {
     let request = Params::parse(request.get().as_bytes())?;
-    let (verb, request, param) =
+    let (write_kind, request, param) =
         match (request.object("PutRequest")?, request.object("DeleteRequest")?) {
             (Some(put), None) => (WriteKind::Put, put, "Item"),
             (None, Some(delete)) => (WriteKind::Delete, delete, "Key"),
             _ => return Err(error::exactly_one_action("PutRequest and DeleteRequest")),
         };
     let attributes = request.item(param)?.ok_or_else(|| error::required(param))?;
-    WriteRequest::unconditional(&parse_table_name(table, "requestItems")?, verb, attributes)
+    WriteRequest::unconditional(&parse_table_name(table, "requestItems")?, write_kind, attributes)
 }
 
 pub async fn batch_write_item(

@@ -69,9 +69,10 @@ impl DynamoTable {
         &self.schema.shape
     }
 
-    /// Builds a table-level request for one partition's Raft group.
+    /// Builds a request to one partition's Raft group that concerns this table as a whole, not a
+    /// single item.
     pub fn partition_request(&self, partition: u32, kind: RequestKind) -> StrictItemRequest {
-        // The key only identifies the table, so a dummy partition key is enough.
+        // Use a dummy partition key: the receiver reads only the table id from the item key.
         strict_request(Partition(partition), ItemKey::new(self.id, &[0], None), kind)
     }
 }
@@ -139,7 +140,8 @@ impl RequestContext<'_> {
         Ok(RateLimitScope::new(self.call.caller, table).admit(self.node, usage)?)
     }
 
-    /// Charges the rate limits for usage beyond the amount that the request was admitted with.
+    /// Charges additional `usage`, known only after the request ran, to the rate limits of the
+    /// table and the caller's access key.
     pub fn charge_rate_limits(&self, table: &Table, usage: Usage) {
         RateLimitScope::new(self.call.caller, table).charge(self.node, usage);
     }

@@ -1,5 +1,5 @@
-//! Computes the capacity units that a request would consume on AWS. They are reported on request
-//! but never enforced.
+//! Computes the capacity units that a request would consume on AWS. The units are returned if the
+//! client sets `ReturnConsumedCapacity`, but never enforced.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +20,8 @@ const READ_UNIT_BYTES: usize = 4 << 10;
 pub struct ConsumedCapacity {
     /// The value of `ReturnConsumedCapacity`, or `None` if it is absent or `NONE`.
     detail_level: Option<&'static str>,
-    /// Set only for transactions, which cost double: the response field that reports the units,
-    /// `ReadCapacityUnits` or `WriteCapacityUnits`.
+    /// The response field that reports a transaction's units: `ReadCapacityUnits` or
+    /// `WriteCapacityUnits`. `None` if the request is not a transaction.
     transaction_units_field: Option<&'static str>,
     tables: BTreeMap<String, TableCapacity>,
 }
@@ -61,15 +61,15 @@ impl ConsumedCapacity {
         if !self.is_requested() {
             return;
         }
-        let used = self.tables.entry(table.name.to_string()).or_default();
+        let usage = self.tables.entry(table.name.to_string()).or_default();
         let Some(index) = index else {
-            used.table_units +=
+            usage.table_units +=
                 units * if self.transaction_units_field.is_some() { 2.0 } else { 1.0 };
             return;
         };
         let index_kind =
             if index.is_local { "LocalSecondaryIndexes" } else { "GlobalSecondaryIndexes" };
-        *used.index_units.entry((index_kind, index.name.clone())).or_default() += units;
+        *usage.index_units.entry((index_kind, index.name.clone())).or_default() += units;
     }
 
     /// Records a read of `bytes` bytes. An eventually consistent read costs half.
@@ -111,13 +111,13 @@ impl ConsumedCapacity {
             }
             object
         };
-        self.tables.iter().map(move |(name, used)| {
-            let mut entry = units(used.table_units + used.index_units.values().sum::<f64>());
+        self.tables.iter().map(move |(name, usage)| {
+            let mut entry = units(usage.table_units + usage.index_units.values().sum::<f64>());
             entry["TableName"] = json!(name);
             if self.detail_level == Some("INDEXES") {
-                entry["Table"] = units(used.table_units);
-                for ((index_kind, index), used) in &used.index_units {
-                    entry[index_kind][index] = units(*used);
+                entry["Table"] = units(usage.table_units);
+                for ((index_kind, index), usage) in &usage.index_units {
+                    entry[index_kind][index] = units(*usage);
                 }
             }
             entry

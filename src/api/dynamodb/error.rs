@@ -139,8 +139,8 @@ impl Error {
     }
 }
 
-/// Generates an error constructor from each line: function name, parameters, error kind and message
-/// format.
+/// Generates one error constructor per macro input line. A line gives the function name,
+/// parameters, error kind and message format.
 macro_rules! errors {
     ($($name:ident($($part:ident),*) $kind:ident $text:literal;)*) => {$(
         pub fn $name($($part: impl Display),*) -> Error {
@@ -346,8 +346,8 @@ errors! {
 }
 
 impl From<AttributeError> for Error {
-    fn from(fault: AttributeError) -> Self {
-        match fault {
+    fn from(attribute_error: AttributeError) -> Self {
+        match attribute_error {
             AttributeError::Malformed(reason) => malformed(reason),
             AttributeError::NoType => no_type(),
             AttributeError::SeveralTypes => several_types(),

@@ -56,9 +56,13 @@ impl ItemLocation {
         };
         let keys = &table.shape().keys;
         let partition_key = encode_partition_key(key_value(&keys.partition, false)?);
-        let sort = keys.sort.as_ref().map(|key| key_value(key, true)).transpose()?;
+        let sort_key_value = keys.sort.as_ref().map(|key| key_value(key, true)).transpose()?;
         Ok(ItemLocation {
-            key: ItemKey::new(table.id, &partition_key, sort.map(encode_sort_key).as_deref()),
+            key: ItemKey::new(
+                table.id,
+                &partition_key,
+                sort_key_value.map(encode_sort_key).as_deref(),
+            ),
             partition: node.partition(&table.name, &partition_key),
             partition_key,
             table: table.clone(),
@@ -82,6 +86,6 @@ pub fn key_attributes<'k>(
 
 /// Returns whether any two locations refer to the same item.
 pub fn has_duplicates<'p>(locations: impl Iterator<Item = &'p ItemLocation>) -> bool {
-    let mut seen = std::collections::BTreeSet::new();
-    !locations.into_iter().all(|location| seen.insert(&location.key))
+    let mut seen_keys = std::collections::BTreeSet::new();
+    !locations.into_iter().all(|location| seen_keys.insert(&location.key))
 }

@@ -56,7 +56,7 @@ use self::tables::counts::TableStatsCache;
 /// Per-node state of the DynamoDB API, shared by all requests.
 struct DynamoDbService {
     node: Arc<Node>,
-    item_counts: TableStatsCache,
+    table_stats: TableStatsCache,
     request_ids: wire::RequestIdGenerator,
     signing_keys: signature::SigningKeyCache,
     /// Whether the node has been ready at least once since startup.
@@ -71,9 +71,9 @@ pub fn start(node: &Arc<Node>) -> DynamoDbHandler {
     build_handler(node, context::REQUEST_TIMEOUT_MS)
 }
 
-/// Returns the handler for a placeholder node, which never becomes ready and is replaced by the
-/// real node. Each request is rejected after 500 ms, so that the SDK's retry has a chance to reach
-/// the real node.
+/// Returns the DynamoDB handler for the placeholder node, which answers requests until the real
+/// node has started. The handler rejects each request after 500 ms, so that the SDK's retry can
+/// reach the real node.
 pub fn start_placeholder(node: &Arc<Node>) -> DynamoDbHandler {
     build_handler(node, 500)
 }
@@ -83,7 +83,7 @@ fn build_handler(node: &Arc<Node>, startup_wait_ms: u64) -> DynamoDbHandler {
         startup_wait_ms,
         request_ids: wire::RequestIdGenerator::new(node),
         node: node.clone(),
-        item_counts: TableStatsCache::default(),
+        table_stats: TableStatsCache::default(),
         signing_keys: signature::SigningKeyCache::default(),
         is_started: AtomicBool::new(false),
     });
@@ -94,6 +94,6 @@ fn build_handler(node: &Arc<Node>, startup_wait_ms: u64) -> DynamoDbHandler {
 }
 
 /// Returns the DynamoDB error message for an invalid attribute value.
-pub fn error_message(fault: kinfold_attributes::AttributeError) -> String {
-    error::Error::from(fault).message
+pub fn error_message(attribute_error: kinfold_attributes::AttributeError) -> String {
+    error::Error::from(attribute_error).message
 }

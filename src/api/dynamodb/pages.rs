@@ -29,18 +29,20 @@ use crate::reads::{decode_attributes, item_from_response};
 
 /// A page ends once its items reach this size, in bytes.
 pub const MAX_PAGE_BYTES: usize = 1 << 20;
-/// A page that has read at least one item ends after this long, so that the client does not time
+/// Time limit for filling a result page that already has an item, so that the client does not time
 /// out.
 const MAX_PAGE_DURATION: Duration = Duration::from_secs(2);
-/// Bytes of rows requested per round, summed over all partitions. This is about one page in JSON
-/// form.
+/// Byte budget for one round of parallel partition scans, summed over all partitions. About the
+/// size of one result page as JSON.
 const MAX_BYTES_PER_ROUND: u32 = 2 << 20;
 /// Maximum number of partitions scanned in parallel. Parallelism grows up to this limit while
 /// partitions return few rows.
 const MAX_PARALLEL_PARTITIONS: u32 = 64;
-/// Number of items fetched at once for index entries. At the maximum item size, a batch is 25 MB.
+/// Number of table items fetched per batch when resolving secondary index entries. At the maximum
+/// item size, a batch is 25 MB.
 const ITEM_FETCH_BATCH_SIZE: usize = 64;
-/// Resolution of the hash ring positions that are used to divide a scan into segments.
+/// Number of positions into which the hash ring is divided when assigning rows to the segments of a
+/// parallel scan.
 const RING_POSITIONS: u32 = 1 << 31;
 
 /// The table or secondary index that a query or scan reads.
@@ -54,7 +56,7 @@ pub struct ScanTarget {
 /// A parsed key condition: one partition key, with an optional sort key prefix or range.
 #[derive(Clone, Debug)]
 pub struct KeyCondition {
-    pub partition: Value,
+    pub partition_key: Value,
     pub prefix: Option<Value>,
     pub lower_bound: Bound<Value>,
     pub upper_bound: Bound<Value>,
@@ -66,7 +68,8 @@ pub struct Paginator<'s> {
     target: &'s ScanTarget,
     partitions: RangeInclusive<u32>,
     range: KeyRange,
-    /// The exclusive start row within the first remaining partition.
+    /// The storage key after which reading resumes in the current partition. `None` starts at the
+    /// beginning of the key range.
     start_after: Option<ItemKey>,
     /// The segment index and total segment count of a parallel scan.
     segment: Option<(u64, u64)>,
@@ -91,9 +94,9 @@ pub struct Page {
 
 impl KeyCondition {
     /// Returns a condition that matches all items with this partition key.
-    pub fn for_partition_key(partition: Value) -> Self {
+    pub fn for_partition_key(partition_key: Value) -> Self {
         KeyCondition {
-            partition,
+            partition_key,
             prefix: None,
             lower_bound: Bound::Unbounded,
             upper_bound: Bound::Unbounded,
@@ -162,8 +165,8 @@ impl ScanTarget {
         key_attributes(item, self.keys().iter().chain(self.table.shape().keys.iter()))
     }
 
-    /// Returns a row's position on the hash ring, below [`RING_POSITIONS`]. `key` is the primary
-    /// key of the row's item.
+    /// Returns a row's position on the hash ring, in the range 0 to [`RING_POSITIONS`] (exclusive).
+    /// `key` is the primary key of the row's item.
     fn ring_position(&self, row: &ItemKey, key: &ItemKey) -> u64 {
         u64::from(match self.global_index() {
             Some(_) => stored_index::entry_partition(row, RING_POSITIONS).0,
@@ -175,7 +178,8 @@ impl ScanTarget {
 
     /// Returns a paginator over the items that match a key condition.
     pub fn query(&self, node: &Node, key_condition: &KeyCondition) -> Paginator<'_> {
-        let (table, partition_key) = (&self.table, encode_partition_key(&key_condition.partition));
+        let (table, partition_key) =
+            (&self.table, encode_partition_key(&key_condition.partition_key));
         let mut partition = node.partition(&table.name, &partition_key);
         let range = match &self.index {
             None => {
@@ -195,7 +199,7 @@ impl ScanTarget {
                 let [start, end] = key_condition.half_open_bounds(field, |field| field.successor());
                 let lookup = IndexLookup {
                     partition_key,
-                    value: field(&key_condition.partition).filter(|_| !index.is_local),
+                    value: field(&key_condition.partition_key).filter(|_| !index.is_local),
                     prefix: key_condition.prefix.as_ref().and_then(field),
                     start,
                     end,
@@ -210,14 +214,15 @@ impl ScanTarget {
     }
 
     /// Returns a paginator over all items, or over one segment of a parallel scan. A segment is a
-    /// range of the hash ring, so membership changes do not affect it.
+    /// range of the hash ring, so its items stay the same when cluster membership changes.
     pub fn scan(&self, node: &Node, segment: Option<(u64, u64)>) -> Paginator<'_> {
-        let (count, (segment_index, total)) =
+        let (partition_count, (segment_index, total_segments)) =
             (u64::from(node.partition_count().max(1)), segment.unwrap_or((0, 1)));
-        let last = ((segment_index + 1) * count).div_ceil(total) - 1;
+        let last_partition = ((segment_index + 1) * partition_count).div_ceil(total_segments) - 1;
         Paginator {
             target: self,
-            partitions: (segment_index * count / total) as u32..=last as u32,
+            partitions: (segment_index * partition_count / total_segments) as u32
+                ..=last_partition as u32,
             range: match &self.index {
                 Some((_, stored_index)) => stored_index.key_prefix.range(self.table.id),
                 None => KeyRange::for_table(self.table.id),
@@ -284,11 +289,11 @@ impl Paginator<'_> {
         let (started_at, mut page, mut parallelism) = (Instant::now(), Page::default(), 4);
         while !self.partitions.is_empty() {
             let partitions = self.partitions.clone().take(parallelism as usize);
-            let remaining = self.limit - page.items.len();
+            let remaining_items = self.limit - page.items.len();
             let requests = partitions.map(|partition| {
                 self.target.table.partition_request(
                     partition,
-                    self.scan_request(partition, remaining, parallelism),
+                    self.scan_request(partition, remaining_items, parallelism),
                 )
             });
             let responses = node.execute_strict_batch(requests.collect()).await;
@@ -324,14 +329,19 @@ impl Paginator<'_> {
 
     /// Builds the scan request for the rest of `partition`. The byte budget is split among the
     /// `parallelism` partitions of this round.
-    fn scan_request(&self, partition: u32, remaining: usize, parallelism: u32) -> RequestKind {
+    fn scan_request(
+        &self,
+        partition: u32,
+        remaining_items: usize,
+        parallelism: u32,
+    ) -> RequestKind {
         let parallelism = parallelism.min(self.partitions.end() - self.partitions.start() + 1);
         let after = self.start_after.iter().filter(|_| partition == *self.partitions.start());
         RequestKind::Scan(RangeScan {
             range: after
                 .fold(self.range.clone(), |range, key| range.advance_past(key, self.reverse)),
             reverse: self.reverse,
-            limit: remaining.min(1 << 16) as u32,
+            limit: remaining_items.min(1 << 16) as u32,
             max_bytes: MAX_BYTES_PER_ROUND / parallelism,
             projection: ScanProjection::Values,
             background: self.background,
@@ -346,10 +356,10 @@ impl Paginator<'_> {
         page: &mut Page,
     ) -> Result<()> {
         let target = self.target;
-        for ((row, _), resolved) in rows.iter().zip(self.resolve_items(node, rows).await?) {
+        for ((row, _), resolved_item) in rows.iter().zip(self.resolve_items(node, rows).await?) {
             self.start_after = Some(row.clone());
-            let Some((key, stored)) = resolved else { continue };
-            let mut item = decode_attributes(&stored)?;
+            let Some((key, stored_item)) = resolved_item else { continue };
+            let mut item = decode_attributes(&stored_item)?;
             page.last_key = Some(target.pagination_key(&item));
             let is_in_other_segment = |(segment_index, total)| {
                 target.ring_position(row, &key) * total / u64::from(RING_POSITIONS) != segment_index
@@ -361,7 +371,7 @@ impl Paginator<'_> {
                 item.retain(|name, _| target.table.shape().is_projected(index, name));
             }
             page.bytes += size_of_item(&item);
-            page.items.push((item, stored.expires_at_us));
+            page.items.push((item, stored_item.expires_at_us));
             page.has_more = page.items.len() >= self.limit || page.bytes >= MAX_PAGE_BYTES;
             if page.has_more {
                 break;
@@ -385,7 +395,7 @@ impl Paginator<'_> {
             let partition = node.partition(&self.target.table.name, &entry.key.parts().1);
             strict_request(partition, entry.key.clone(), RequestKind::Get)
         });
-        let mut fetched =
+        let mut fetched_items =
             node.execute_strict_batch(gets.collect()).await.into_iter().map(item_from_response);
         let resolve = |((row, _), entry): (&(ItemKey, Item), Option<IndexEntry>)| {
             let Some(IndexEntry { key, item }) = entry else {
@@ -397,8 +407,8 @@ impl Paginator<'_> {
                     .is_ok_and(|index_key| index_key.as_ref() == Some(row))
             };
             let item = match item {
-                None => fetched.next().transpose()?.flatten().filter(matches_entry),
-                embedded => embedded,
+                None => fetched_items.next().transpose()?.flatten().filter(matches_entry),
+                embedded_item => embedded_item,
             };
             Ok(item.map(|item| (key, item)))
         };

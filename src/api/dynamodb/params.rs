@@ -74,8 +74,8 @@ impl<'j> Params<'j> {
         elements.iter().map(parse).collect()
     }
 
-    /// Returns the table name from `TableName`, which may be an ARN. An invalid name is reported on
-    /// its own, without other validation errors.
+    /// Returns the table name from `TableName`, which may be an ARN. Fails immediately on an
+    /// invalid name, without collecting other validation errors.
     pub fn table_name(&self) -> Result<String> {
         let name = self.string("TableName")?;
         let mut validator = ParamValidator::default();
@@ -100,8 +100,7 @@ pub fn parse_table_name(name: &str, param_path: &str) -> Result<String> {
 /// Returns the table name in an ARN, ignoring region and account. Returns `None` if `arn` is not a
 /// table ARN.
 pub fn table_name_from_arn(arn: &str) -> Option<&str> {
-    // Batch responses echo the ARN unescaped, so it must not contain characters that need JSON
-    // escaping.
+    // Reject ARNs with characters that need JSON escaping: batch responses echo the ARN unescaped.
     let is_json_safe =
         |rest: &&str| rest.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"\\".contains(&byte));
     let resource = arn.strip_prefix("arn:").filter(is_json_safe)?.splitn(5, ':').nth(4)?;
@@ -125,10 +124,10 @@ impl ParamValidator {
         param_path: &str,
         constraint: Error,
     ) {
-        let quote = |value: String| {
+        let quote_value = |value: String| {
             format!("'{}' ", value.chars().take(MAX_ERROR_VALUE_CHARS).collect::<String>())
         };
-        let value = value.map_or("null ".to_owned(), |value| quote(value.to_string()));
+        let value = value.map_or("null ".to_owned(), |value| quote_value(value.to_string()));
         let (first, rest) = param_path.split_at(1);
         let param_path = format!("{}{}{rest}", self.path_prefix, first.to_ascii_lowercase());
         self.violations
@@ -155,14 +154,15 @@ impl ParamValidator {
         name: &str,
         allowed: &[&'static str],
     ) -> Result<Option<&'static str>> {
-        let Some(given) = params.string(name)? else {
+        let Some(provided_value) = params.string(name)? else {
             return Ok(None);
         };
-        let word = allowed.iter().copied().find(|word| *word == given);
-        if word.is_none() {
-            self.add_violation(Some(given), name, error::not_in_enum(allowed.join(", ")));
+        let allowed_value =
+            allowed.iter().copied().find(|allowed_value| *allowed_value == provided_value);
+        if allowed_value.is_none() {
+            self.add_violation(Some(provided_value), name, error::not_in_enum(allowed.join(", ")));
         }
-        Ok(word)
+        Ok(allowed_value)
     }
 
     /// Reads an optional integer parameter and records a violation if it is outside `range`.
@@ -183,12 +183,12 @@ impl ParamValidator {
     pub fn check_length(
         &mut self,
         param_path: &str,
-        displayed: &str,
+        displayed_value: &str,
         length: usize,
         range: RangeInclusive<i64>,
     ) {
         if let Some(violation) = range_violation("length", length as i64, &range) {
-            self.add_violation(Some(displayed), param_path, violation);
+            self.add_violation(Some(displayed_value), param_path, violation);
         }
     }
 

@@ -115,7 +115,8 @@ impl ScanParams {
             paginator.seek_after(context.node, &key)?;
         }
         paginator.limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
-        // A local index can fetch non-projected attributes from its table.
+        // Fetch full items if the request may need attributes outside the index's projection.
+        // Global indexes do not allow this.
         let needs_unprojected =
             self.select == Some("ALL_ATTRIBUTES") || self.read_options.projection.is_some();
         paginator.fetch_all_attributes = target.global_index().is_none() && needs_unprojected;
@@ -147,13 +148,14 @@ impl ScanParams {
                 items.iter().map(|item| self.read_options.project_to_json(item)),
             );
         }
-        let last = page.last_key.as_ref().filter(|_| page.has_more);
-        self.capacity.add_to_response(reply.with_item("LastEvaluatedKey", last))
+        let last_key = page.last_key.as_ref().filter(|_| page.has_more);
+        self.capacity.add_to_response(reply.with_item("LastEvaluatedKey", last_key))
     }
 }
 
-/// Parses one predicate of a key condition into its attribute name and value range. The `partition`
-/// field of the returned [`KeyCondition`] holds the predicate's first operand.
+/// Parses one predicate of a key condition into its attribute name and value range. The
+/// `partition_key` field of the returned [`KeyCondition`] holds the predicate's first comparison
+/// value, even for a sort key predicate.
 pub fn parse_key_predicate(predicate: &Condition) -> Result<(&str, KeyCondition)> {
     use Comparison::*;
     use Operand::{Path, Value};
@@ -168,8 +170,8 @@ pub fn parse_key_predicate(predicate: &Condition) -> Result<(&str, KeyCondition)
                 (Greater, Less),
                 (GreaterOrEqual, LessOrEqual),
             ];
-            let mirrored = pairs.into_iter().find(|(from, _)| from == comparison);
-            (path, mirrored.map_or(*comparison, |(_, to)| to), value, None)
+            let mirrored_comparison = pairs.into_iter().find(|(from, _)| from == comparison);
+            (path, mirrored_comparison.map_or(*comparison, |(_, to)| to), value, None)
         }
         Condition::Between(Path(path), Value(low), Value(high)) => {
             (path, GreaterOrEqual, low, Some(high))
@@ -211,7 +213,7 @@ pub fn build_key_condition(
     mut predicates: Vec<(&str, KeyCondition)>,
     keys: &KeySchema,
 ) -> Result<KeyCondition> {
-    let mut matched = Vec::new();
+    let mut key_predicates = Vec::new();
     for (key, is_sort_key) in keys.iter().zip([false, true]) {
         let Some(index) = predicates.iter().position(|(name, _)| *name == key.name) else {
             if is_sort_key && predicates.is_empty() {
@@ -221,21 +223,21 @@ pub fn build_key_condition(
             }
         };
         let (_, predicate) = predicates.remove(index);
-        if predicate.partition.type_name() != key.type_name {
+        if predicate.partition_key.type_name() != key.type_name {
             return Err(error::key_condition_type());
         }
-        check_key_length(key, &predicate.partition, is_sort_key)?;
+        check_key_length(key, &predicate.partition_key, is_sort_key)?;
         if let Included(high) = &predicate.upper_bound {
             check_key_length(key, high, is_sort_key)?;
         }
-        matched.push(predicate);
+        key_predicates.push(predicate);
     }
-    match (&matched[..], predicates.is_empty()) {
+    match (&key_predicates[..], predicates.is_empty()) {
         ([first], true) if is_equality(first) => {
-            Ok(KeyCondition::for_partition_key(first.partition.clone()))
+            Ok(KeyCondition::for_partition_key(first.partition_key.clone()))
         }
         ([first, second], true) if is_equality(first) => {
-            Ok(KeyCondition { partition: first.partition.clone(), ..second.clone() })
+            Ok(KeyCondition { partition_key: first.partition_key.clone(), ..second.clone() })
         }
         _ => Err(error::key_condition_unsupported()),
     }
@@ -274,7 +276,7 @@ pub async fn query(context: &RequestContext<'_>, request: &Params<'_>) -> Result
     let mut paginator = target.query(context.node, &key_condition);
     paginator.reverse = request.get("ScanIndexForward")? == Some(false);
     let page = scan_params
-        .read_page(context, (&target, Some(&key_condition.partition)), paginator)
+        .read_page(context, (&target, Some(&key_condition.partition_key)), paginator)
         .await?;
     Ok(scan_params.build_response(&page))
 }
@@ -283,16 +285,16 @@ pub async fn scan(context: &RequestContext<'_>, request: &Params<'_>) -> Result<
     let mut validator = ParamValidator::default();
     let mut scan_params = ScanParams::from_request(request, &mut validator)?;
     scan_params.limit = validator.integer(request, "Limit", 1..=i64::MAX)?;
-    let total = validator.integer(request, "TotalSegments", 1..=MAX_SEGMENTS)?;
+    let total_segments = validator.integer(request, "TotalSegments", 1..=MAX_SEGMENTS)?;
     let segment_index = validator.integer(request, "Segment", 0..=MAX_SEGMENTS - 1)?;
     validator.finish()?;
-    let segment = match (segment_index, total) {
+    let segment = match (segment_index, total_segments) {
         (Some(_), None) => return Err(error::no_total_segments()),
         (None, Some(_)) => return Err(error::no_segment()),
-        (Some(segment_index), Some(total)) if segment_index >= total => {
-            return Err(error::segment_out_of_range(segment_index, total));
+        (Some(segment_index), Some(total_segments)) if segment_index >= total_segments => {
+            return Err(error::segment_out_of_range(segment_index, total_segments));
         }
-        (segment_index, total) => segment_index.zip(total),
+        (segment_index, total_segments) => segment_index.zip(total_segments),
     };
     let legacy_params = ["AttributesToGet", "ScanFilter", "ConditionalOperator"];
     let mut expressions = RequestExpressions::from_request(

@@ -46,16 +46,18 @@ impl ReadOptions {
         context: &RequestContext<'_>,
         capacity: &mut ConsumedCapacity,
         location: &ItemLocation,
-        found: Option<&Item>,
+        found_item: Option<&Item>,
     ) -> Result<Option<String>> {
-        let stored = found.map(|item| &item.value[..]);
-        context
-            .charge_rate_limits(&location.table, usage::for_page(1, stored.map_or(0, <[u8]>::len)));
+        let stored_json = found_item.map(|item| &item.value[..]);
+        context.charge_rate_limits(
+            &location.table,
+            usage::for_page(1, stored_json.map_or(0, <[u8]>::len)),
+        );
         if self.projection.is_none() && !capacity.is_requested() {
-            let json = stored.map(str::from_utf8).transpose().map_err(error::internal)?;
+            let json = stored_json.map(str::from_utf8).transpose().map_err(error::internal)?;
             return Ok(json.map(str::to_owned));
         }
-        let item = found.map(decode_attributes).transpose()?;
+        let item = found_item.map(decode_attributes).transpose()?;
         capacity.record_read(
             &location.table,
             None,
@@ -76,9 +78,9 @@ impl ReadOptions {
 
 /// Decodes the attributes of a stored item.
 pub fn decode_attributes(item: &Item) -> Result<Attributes> {
-    let unreadable =
+    let decode_error =
         |cause| error::internal(format_args!("a stored item cannot be read: {cause:?}"));
-    json::parse_item(&item.value).map_err(unreadable)
+    json::parse_item(&item.value).map_err(decode_error)
 }
 
 /// Extracts the item from a read response. Returns `None` if the item does not exist.
@@ -113,7 +115,8 @@ pub async fn get_item(context: &RequestContext<'_>, request: &Params<'_>) -> Res
     let key = request.item("Key")?.unwrap_or_default();
     let read_options = ReadOptions::from_request(request)?;
     let location = context.prepare_read(&table, &key)?;
-    let found = context.read_item(&location).await?;
-    let item_json = read_options.render_item(context, &mut capacity, &location, found.as_ref())?;
+    let found_item = context.read_item(&location).await?;
+    let item_json =
+        read_options.render_item(context, &mut capacity, &location, found_item.as_ref())?;
     Ok(capacity.add_to_response(JsonObject::default().with_json("Item", item_json)))
 }

@@ -44,8 +44,8 @@ pub struct SigningKeyCache(RwLock<CachedSigningKeys>);
 
 #[derive(Default)]
 struct CachedSigningKeys {
-    /// The catalog that the cached keys are valid for. Any catalog change invalidates the cache, so
-    /// revocation takes effect immediately.
+    /// The catalog snapshot for which the cached signing keys are valid. Any catalog change
+    /// invalidates the cache, so revoking an access key takes effect immediately.
     catalog: Weak<Catalog>,
     keys: BTreeMap<String, (KeyId, Hmac<Sha256>)>,
 }
@@ -127,16 +127,16 @@ fn verify_signature(
         }
         _ => {}
     }
-    let required =
+    let required_param =
         |name| signature_param(call, name).ok_or_else(|| error::signature_missing_part(name));
-    let (credential, signature) = (required("Credential")?, required("Signature")?);
-    let signed_headers = required("SignedHeaders")?;
+    let (credential, signature) = (required_param("Credential")?, required_param("Signature")?);
+    let signed_headers = required_param("SignedHeaders")?;
     let time = header(call, "x-amz-date").map(Cow::from).or(signature_param(call, "Date"));
     let time = time.unwrap_or_default();
-    let signed_us =
+    let signed_at_us =
         parse_amz_date(&time).ok_or_else(|| error::signature_missing_part("X-Amz-Date"))?;
     let now_us = service.node.cluster_time_us();
-    if signed_us.abs_diff(now_us) > MAX_CLOCK_SKEW_US {
+    if signed_at_us.abs_diff(now_us) > MAX_CLOCK_SKEW_US {
         return Err(error::signature_expired(time, format_rfc3339(now_us)));
     }
     if !signed_headers.split(';').any(|name| name == "host") {
@@ -152,17 +152,17 @@ fn verify_signature(
         return Err(error::unknown_key());
     }
     let catalog = service.node.catalog();
-    let (key, is_new) = match service.signing_keys.get(&catalog, &credential) {
+    let (key, is_cache_miss) = match service.signing_keys.get(&catalog, &credential) {
         Some(cached) => (cached, false),
         None => (derive_signing_key(&service.node, call, id, &scope_parts)?, true),
     };
     let request_hash =
         HEXLOWER.encode(&Sha256::digest(canonical_request(call, &signed_headers, body)));
     let string_to_sign = [ALGORITHM, "\n", &time, "\n", scope, "\n", &request_hash].concat();
-    let (id, expected) = (key.0, key.1.clone().chain_update(string_to_sign));
-    let given = HEXLOWER_PERMISSIVE.decode(signature.as_bytes()).unwrap_or_default();
-    expected.verify_slice(&given).map_err(|_| error::wrong_signature())?;
-    if is_new && credential.len() <= MAX_CACHED_CREDENTIAL_BYTES {
+    let (id, expected_mac) = (key.0, key.1.clone().chain_update(string_to_sign));
+    let provided_signature = HEXLOWER_PERMISSIVE.decode(signature.as_bytes()).unwrap_or_default();
+    expected_mac.verify_slice(&provided_signature).map_err(|_| error::wrong_signature())?;
+    if is_cache_miss && credential.len() <= MAX_CACHED_CREDENTIAL_BYTES {
         service.signing_keys.insert(&catalog, &credential, key);
     }
     Ok(id)
@@ -185,11 +185,11 @@ fn derive_signing_key(
     })?;
     let new_hmac =
         |key: &[u8]| Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
-    let first = new_hmac(format!("AWS4{}", secret.to_aws_secret_access_key()).as_bytes());
-    let next = |mac: Hmac<Sha256>, scope_part: &&str| {
+    let initial_mac = new_hmac(format!("AWS4{}", secret.to_aws_secret_access_key()).as_bytes());
+    let derive_next_mac = |mac: Hmac<Sha256>, scope_part: &&str| {
         new_hmac(&mac.chain_update(scope_part).finalize().into_bytes())
     };
-    Ok((id, scope_parts.iter().fold(first, next)))
+    Ok((id, scope_parts.iter().fold(initial_mac, derive_next_mac)))
 }
 
 /// Builds the SigV4 canonical request, including the headers listed in `signed_headers`.

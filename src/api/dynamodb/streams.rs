@@ -36,8 +36,8 @@ const MAX_RECORDS: i64 = 1_000;
 const MAX_PAGE_BYTES: u32 = 1 << 20;
 /// Maximum `Limit` of `ListStreams` and `DescribeStream`.
 const MAX_LIST_LIMIT: i64 = 100;
-/// Lifetime of a shard iterator, in microseconds. A slower reader has to resume from a sequence
-/// number, which reveals whether records were trimmed.
+/// Lifetime of a shard iterator, in microseconds. A reader whose iterator has expired must resume
+/// from a sequence number, whose timestamp shows whether records were trimmed.
 const ITERATOR_TTL_US: u64 = 15 * 60 * 1_000_000;
 /// Number of trailing digits of a sequence number that hold the timestamp in seconds.
 const TIMESTAMP_DIGITS: usize = 10;
@@ -142,19 +142,19 @@ pub async fn list_streams(
         context.authorize_table(Action::Read, name)?;
         context.find_table(name).ok_or_else(|| error::table_not_found(name))?;
     }
-    let start = request.string("ExclusiveStartStreamArn")?.unwrap_or_default();
+    let start_arn = request.string("ExclusiveStartStreamArn")?.unwrap_or_default();
     let tables = context.node.tables();
     let streams = tables.values().filter_map(|table| {
         let (name, stream) = (&*table.name, table.definition.schema.as_ref()?.stream.as_ref()?);
-        let is_included = table_filter.as_ref().is_none_or(|filter| filter == name) && Some(name) > table_name_from_arn(&start);
+        let is_included = table_filter.as_ref().is_none_or(|filter| filter == name) && Some(name) > table_name_from_arn(&start_arn);
         (is_included && context.call.caller.can_see_table(name)).then(|| {
             json!({"StreamArn": stream_arn(context, name, stream), "StreamLabel": stream_label(stream), "TableName": name})
         })
     });
     let mut streams: Vec<Value> = streams.take(limit + 1).collect();
-    let last = (streams.len() > limit).then(|| streams[limit - 1]["StreamArn"].clone());
+    let last_stream_arn = (streams.len() > limit).then(|| streams[limit - 1]["StreamArn"].clone());
     streams.truncate(limit);
-    Ok(JsonObject::from_field("Streams", streams).with("LastEvaluatedStreamArn", last))
+    Ok(JsonObject::from_field("Streams", streams).with("LastEvaluatedStreamArn", last_stream_arn))
 }
 
 /// Handles `DescribeStream`. Without a `Limit`, returns all shards at once: few AWS tables have
@@ -169,14 +169,16 @@ pub async fn describe_stream(
     validator.finish()?;
     let (table, stream) = context.resolve_stream(&requested_arn)?;
     let start = request.string("ExclusiveStartShardId")?;
-    let first = start
+    let first_partition = start
         .map(|id| context.shard_partition(&stream, &id))
         .transpose()?
         .map_or(0, |partition| partition + 1);
-    // `ShardFilter` can only select child shards, and shards never split here.
+    // Return no shards if `ShardFilter` is set: the filter selects only child shards, and kinfold's
+    // shards never split.
     let has_shards = stream.is_on && !request.has("ShardFilter");
-    let count = if has_shards { context.node.partition_count() } else { 0 };
-    let end = limit.map_or(count, |limit| count.min(first + limit as u32));
+    let shard_count = if has_shards { context.node.partition_count() } else { 0 };
+    let end_partition =
+        limit.map_or(shard_count, |limit| shard_count.min(first_partition + limit as u32));
     let range = json!({"StartingSequenceNumber": sequence_number(Version(0), stream.begun_us)});
     let shard =
         |partition| json!({"ShardId": shard_id(&stream, partition), "SequenceNumberRange": range});
@@ -188,8 +190,11 @@ pub async fn describe_stream(
             .with("CreationRequestDateTime", crate::reply::epoch_seconds(stream.begun_us))
             .with("TableName", &table.name)
             .with("KeySchema", key_schema(&table.shape().keys))
-            .with("Shards", (first..end).map(shard).collect::<Vec<_>>())
-            .with("LastEvaluatedShardId", (end < count).then(|| shard_id(&stream, end - 1)));
+            .with("Shards", (first_partition..end_partition).map(shard).collect::<Vec<_>>())
+            .with(
+                "LastEvaluatedShardId",
+                (end_partition < shard_count).then(|| shard_id(&stream, end_partition - 1)),
+            );
     Ok(JsonObject::default().with_object("StreamDescription", description))
 }
 
@@ -209,11 +214,14 @@ pub async fn get_shard_iterator(
     let (partition, now_us) =
         (context.shard_partition(&stream, &shard)?, context.node.cluster_time_us());
     let number = request.string("SequenceNumber")?.map(|text| text.parse::<u128>());
-    let unit = 10u128.pow(TIMESTAMP_DIGITS as u32);
+    let timestamp_modulus = 10u128.pow(TIMESTAMP_DIGITS as u32);
     let number = number.map(|parsed| {
-        parsed
-            .ok()
-            .and_then(|parsed| Some((u64::try_from(parsed / unit).ok()?, (parsed % unit) as u64)))
+        parsed.ok().and_then(|parsed| {
+            Some((
+                u64::try_from(parsed / timestamp_modulus).ok()?,
+                (parsed % timestamp_modulus) as u64,
+            ))
+        })
     });
     let retention_ms = table.definition.history.unwrap_or_default();
     let begin = match (iterator_type, number) {
@@ -225,7 +233,9 @@ pub async fn get_shard_iterator(
             return Err(error::bad_sequence_number());
         }
         (_, Some(Some((0, _)))) => ChangeQueryStart::Oldest,
-        (_, Some(Some((_, second)))) if second * 1_000 + retention_ms < now_us / 1_000 => {
+        (_, Some(Some((_, timestamp_secs))))
+            if timestamp_secs * 1_000 + retention_ms < now_us / 1_000 =>
+        {
             return Err(error::trimmed());
         }
         (_, Some(Some((version, _)))) => ChangeQueryStart::After(Version(
@@ -281,32 +291,37 @@ fn format_record(
         _ => None,
     };
     let record = record.ok_or_else(|| error::internal("a record cannot be read"))?;
-    let old = record.old.as_ref().map(decode_attributes).transpose()?;
-    let new = match &record.new {
+    let old_image = record.old.as_ref().map(decode_attributes).transpose()?;
+    let new_image = match &record.new {
         ItemAfterChange::Item(item) => Some(decode_attributes(item)?),
         ItemAfterChange::Deleted | ItemAfterChange::Expired => None,
     };
-    // The table's change history may have been enabled before the stream was.
+    // Skip records older than the stream: the table's change history may have been enabled before
+    // the stream was created.
     let predates_stream = stream.is_late && row.changed_at_us < stream.begun_us;
-    let (name, item) = match (&old, &new) {
-        _ if predates_stream || old == new => return Ok(None),
+    let (event_name, item) = match (&old_image, &new_image) {
+        _ if predates_stream || old_image == new_image => return Ok(None),
         (None, Some(item)) => ("INSERT", item),
         (_, Some(item)) => ("MODIFY", item),
         (Some(item), None) => ("REMOVE", item),
         (None, None) => return Ok(None),
     };
     let keys = key_attributes(item, table.shape().keys.iter());
-    let old = old.as_ref().filter(|_| stream.view.contains("OLD"));
-    let new = new.as_ref().filter(|_| stream.view.contains("NEW"));
+    let old_image = old_image.as_ref().filter(|_| stream.view.contains("OLD"));
+    let new_image = new_image.as_ref().filter(|_| stream.view.contains("NEW"));
     let change =
         JsonObject::from_field("ApproximateCreationDateTime", row.changed_at_us / 1_000_000)
             .with_item("Keys", Some(&keys))
-            .with_item("NewImage", new)
-            .with_item("OldImage", old)
+            .with_item("NewImage", new_image)
+            .with_item("OldImage", old_image)
             .with("SequenceNumber", sequence_number(row.version, row.changed_at_us))
             .with(
                 "SizeBytes",
-                [Some(&keys), old, new].into_iter().flatten().map(size_of_item).sum::<usize>(),
+                [Some(&keys), old_image, new_image]
+                    .into_iter()
+                    .flatten()
+                    .map(size_of_item)
+                    .sum::<usize>(),
             )
             .with("StreamViewType", &stream.view);
     // SDKs expect capitalized field names, while the developer guide and Lambda events use lower
@@ -318,7 +333,7 @@ fn format_record(
         "eventID",
         format!("{:08x}{partition:08x}{:016x}", table.id.0 as u32, row.version.0),
     )
-    .with("eventName", name)
+    .with("eventName", event_name)
     .with("eventVersion", "1.1")
     .with("eventSource", "aws:dynamodb")
     .with("awsRegion", region(context.call))

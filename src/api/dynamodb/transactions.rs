@@ -67,8 +67,8 @@ impl IdempotencyToken {
     fn put_if_absent(&self, context: &RequestContext<'_>) -> TransactionPart {
         TransactionPart {
             partition: context.node.partition("", &self.id),
-            // The empty table name is reserved for system tables. Number 1 registers table names,
-            // and number 2 stores these tokens.
+            // Store the token in a hidden system table. System tables have an empty name and a
+            // number: 1 is the table name registry, and 2 holds idempotency tokens.
             key: ItemKey::new(TableId::from_name("", 2), &self.id, None),
             kind: RequestKind::Put {
                 value: Bytes::copy_from_slice(&self.request_hash),
@@ -109,8 +109,9 @@ fn cancellation_error(outcomes: impl IntoIterator<Item = Option<Error>>) -> Erro
     error::canceled(codes.join(", ")).with_json_field("CancellationReasons", Some(&reasons))
 }
 
-/// Collects the prepared actions. A schema mismatch in any of them cancels the transaction; other
-/// errors are returned unchanged.
+/// Collects the results of validating a transaction's actions. Returns
+/// `TransactionCanceledException` if an action does not match its table's schema; other errors are
+/// returned unchanged.
 fn collect_or_cancel<T>(actions: impl Iterator<Item = Result<T>>) -> Result<Vec<T>> {
     let mut results = Vec::new();
     for action in actions {
@@ -126,8 +127,9 @@ fn collect_or_cancel<T>(actions: impl Iterator<Item = Result<T>>) -> Result<Vec<
     }
 }
 
-/// Executes a transaction whose first `action_count` parts are the client's actions. Returns
-/// whether it committed, and the response for each part.
+/// Executes a transaction. The first `action_count` entries of `parts` are the client's actions,
+/// optionally followed by the write of the idempotency token. Returns whether the transaction
+/// committed, and each part's response.
 async fn transact(
     context: &RequestContext<'_>,
     parts: Vec<TransactionPart>,
@@ -254,18 +256,18 @@ pub fn build_response(items: Vec<Option<String>>, capacity: &ConsumedCapacity) -
 }
 
 fn parse_write_action(action: &Params<'_>) -> Result<WriteRequest> {
-    let mut present = WRITE_ACTIONS.into_iter().filter(|(name, _)| action.has(name));
-    let (Some((name, verb)), None) = (present.next(), present.next()) else {
+    let mut present_actions = WRITE_ACTIONS.into_iter().filter(|(name, _)| action.has(name));
+    let (Some((name, write_kind)), None) = (present_actions.next(), present_actions.next()) else {
         return Err(error::exactly_one_action("ConditionCheck, Put, Update and Delete"));
     };
     let (action, mut validator) =
         (action.object(name)?.unwrap_or_default(), ParamValidator::default());
-    match verb {
+    match write_kind {
         WriteKind::ConditionCheck => validator.require(&action, "ConditionExpression"),
         WriteKind::Update => validator.require(&action, "UpdateExpression"),
         WriteKind::Put | WriteKind::Delete => {}
     }
-    WriteRequest::from_request(&action.table_name()?, verb, &action, validator)
+    WriteRequest::from_request(&action.table_name()?, write_kind, &action, validator)
 }
 
 pub async fn transact_write_items(

@@ -43,9 +43,9 @@ pub struct RequestIdGenerator {
 
 impl RequestIdGenerator {
     pub fn new(node: &Node) -> Self {
-        let start = Sha256::digest(format!("{} {}", node.name(), node.cluster_time_us()));
+        let prefix_hash = Sha256::digest(format!("{} {}", node.name(), node.cluster_time_us()));
         RequestIdGenerator {
-            prefix: data_encoding::HEXUPPER.encode(&start[..18]),
+            prefix: data_encoding::HEXUPPER.encode(&prefix_hash[..18]),
             count: AtomicU64::new(0),
         }
     }
@@ -65,7 +65,7 @@ pub fn header<'c>(call: &ApiRequest<'c>, name: &str) -> Option<&'c str> {
 /// Handles one DynamoDB HTTP request, converting any error into an error response.
 pub async fn handle_request(
     service: &DynamoDbService,
-    gate: &ConcurrencyLimiter,
+    limiter: &ConcurrencyLimiter,
     call: &mut ApiRequest<'_>,
 ) -> Response<Body> {
     let requested_type = header(call, "content-type").and_then(|value| value.split(';').next());
@@ -86,7 +86,7 @@ pub async fn handle_request(
     let target = header(call, "x-amz-target").unwrap_or_default();
     let operation = Operation::from_target(target).ok_or_else(|| error::unknown_operation(target));
     let metric_kind = operation.as_ref().ok().map(|value| MetricKind::Other(value.name));
-    let mut response = match execute_request(service, gate, call, operation).await {
+    let mut response = match execute_request(service, limiter, call, operation).await {
         Ok(reply) => build_response(service, StatusCode::OK, content_type, reply.into_json()),
         Err(error) => {
             let (kind, reason) =
@@ -105,12 +105,12 @@ pub async fn handle_request(
 
 async fn execute_request(
     service: &DynamoDbService,
-    gate: &ConcurrencyLimiter,
+    limiter: &ConcurrencyLimiter,
     call: &mut ApiRequest<'_>,
     operation: Result<&Operation>,
 ) -> Result<JsonObject> {
     let node = &*service.node;
-    let mut permit = gate.try_acquire()?;
+    let mut permit = limiter.try_acquire()?;
     permit.reserve_body(call.body.expected_bytes(MAX_BODY_BYTES))?;
     let body = call.body.read(MAX_BODY_BYTES).await?;
     let params = Params::parse(&body)?;

@@ -61,7 +61,7 @@ pub struct WriteRequest {
 #[derive(Debug)]
 pub struct PreparedWrite {
     pub location: ItemLocation,
-    edit: ItemWrite,
+    item_write: ItemWrite,
     return_item_on_failure: bool,
     /// The partition key attribute for `ItemCollectionMetrics`. `None` unless the table has local
     /// indexes.
@@ -98,8 +98,8 @@ impl WriteRequest {
         })
     }
 
-    /// Parses a write request or a transaction action. `validator` holds the violations already
-    /// found in its other parameters.
+    /// Parses a write request or a transaction action. `validator` holds the violations that the
+    /// caller already found in the request's other parameters.
     pub fn from_request(
         table: &str,
         kind: WriteKind,
@@ -118,10 +118,11 @@ impl WriteRequest {
         let return_item_on_failure = wants_item_on_failure(&mut validator, request)?;
         validator.finish()?;
         let attributes = request.item(param)?.unwrap_or_default();
-        // The first entry of each parameter list below only applies to updates.
-        let first = usize::from(kind != WriteKind::Update);
-        let legacy_params = &["AttributeUpdates", "Expected", "ConditionalOperator"][first..];
-        let expression_params = &["UpdateExpression", "ConditionExpression"][first..];
+        // Skip the first entry of each parameter list below unless the write is an update.
+        let first_param_index = usize::from(kind != WriteKind::Update);
+        let legacy_params =
+            &["AttributeUpdates", "Expected", "ConditionalOperator"][first_param_index..];
+        let expression_params = &["UpdateExpression", "ConditionExpression"][first_param_index..];
         let mut expressions =
             RequestExpressions::from_request(request, legacy_params, expression_params)?;
         let update = (kind == WriteKind::Update).then(|| expressions.update()).transpose()?;
@@ -161,7 +162,7 @@ impl RequestContext<'_> {
             Permission::Write
         };
         let table = self.table(&request.table, permission)?;
-        let shape = table.shape();
+        let item_schema = table.shape();
         let location = match request.kind {
             WriteKind::Put => ItemLocation::from_item(self.node, &table, &request.attributes)?,
             _ => ItemLocation::from_key(self.node, &table, &request.attributes)?,
@@ -170,23 +171,23 @@ impl RequestContext<'_> {
         if request.condition.is_some() || request.return_values != ReturnValues::Nothing {
             self.authorize_partition_key(Permission::Read, &table, &location.partition_key)?;
         }
-        let mut changed = request.update.0.iter().map(|(path, _)| &path.attribute);
-        if let Some(key) = changed.find(|name| shape.keys.contains(name)) {
+        let mut updated_attributes = request.update.0.iter().map(|(path, _)| &path.attribute);
+        if let Some(key) = updated_attributes.find(|name| item_schema.keys.contains(name)) {
             return Err(error::key_updated(key));
         }
-        shape.validate_index_keys(&request.attributes, None)?;
+        item_schema.validate_index_keys(&request.attributes, None)?;
         self.check_rate_limits(&table, usage::for_write(request.size()))?;
-        let has_collections = shape.indexes.iter().any(|index| index.is_local);
-        let collection_key =
-            has_collections.then(|| key_attributes(&request.attributes, [&shape.keys.partition]));
+        let has_collections = item_schema.indexes.iter().any(|index| index.is_local);
+        let collection_key = has_collections
+            .then(|| key_attributes(&request.attributes, [&item_schema.keys.partition]));
         let action = match request.kind {
             WriteKind::Put => WriteAction::Put(request.attributes),
             WriteKind::Update => WriteAction::Update(request.attributes, request.update),
             WriteKind::Delete => WriteAction::Delete,
             WriteKind::ConditionCheck => WriteAction::ConditionCheck,
         };
-        let edit = ItemWrite {
-            schema: shape.clone(),
+        let item_write = ItemWrite {
+            schema: item_schema.clone(),
             condition: request.condition,
             action,
             return_values: request.return_values,
@@ -194,7 +195,7 @@ impl RequestContext<'_> {
         };
         Ok(PreparedWrite {
             location,
-            edit,
+            item_write,
             return_item_on_failure: request.return_item_on_failure,
             collection_key,
         })
@@ -213,21 +214,22 @@ impl RequestContext<'_> {
 }
 
 impl PreparedWrite {
-    /// Returns the request to send to the leader. An unconditional put or delete that reports
-    /// nothing avoids an edit, so the leader need not parse the stored item.
+    /// Returns the request to send to the Raft leader. An unconditional put or delete that returns
+    /// no attributes or capacity is sent as a plain `Put` or `Delete`, so the leader need not parse
+    /// the stored item.
     pub fn request_kind(&self, now_us: u64) -> RequestKind {
-        let is_plain = self.edit.condition.is_none() && !self.edit.needs_report();
+        let is_plain = self.item_write.condition.is_none() && !self.item_write.needs_report();
         let condition = strict::Condition::None;
-        match &self.edit.action {
+        match &self.item_write.action {
             WriteAction::Put(item) if is_plain => RequestKind::Put {
                 value: json::serialize_item(item).into(),
                 content_type: json::CONTENT_TYPE.into(),
-                expiry: (self.edit.schema.expiry_time_us(item, now_us))
+                expiry: (self.item_write.schema.expiry_time_us(item, now_us))
                     .map_or(ExpiryPolicy::Never, ExpiryPolicy::At),
                 condition,
             },
             WriteAction::Delete if is_plain => RequestKind::Delete { condition },
-            _ => RequestKind::DynamoDbWrite(self.edit.encode().into()),
+            _ => RequestKind::DynamoDbWrite(self.item_write.encode().into()),
         }
     }
 
@@ -243,7 +245,8 @@ impl PreparedWrite {
             let request_id = hash_parts(&[&invocation.hash, self.location.key.as_bytes()]);
             RequestAttempt {
                 request_id: StrictRequestId(std::array::from_fn(|index| request_id[index])),
-                // The request id already hashes the whole request, so a constant digest is enough.
+                // Use a constant payload digest: the request id is already a hash of the whole
+                // request.
                 digest: 1,
                 sent_us: if invocation.is_first_attempt { now_us } else { 0 },
                 is_first: invocation.is_first_attempt,
@@ -260,19 +263,20 @@ impl PreparedWrite {
         response: Response,
         capacity: &mut ConsumedCapacity,
     ) -> Result<Option<String>> {
-        let Response::Written { outcome, returned_item: current } = response else {
+        let Response::Written { outcome, returned_item: current_item } = response else {
             return Err(response_error(response));
         };
-        let report = match (outcome, current) {
-            (WriteOutcome::ConditionFailed { version }, mut current) => {
+        let report = match (outcome, current_item) {
+            (WriteOutcome::ConditionFailed { version }, mut current_item) => {
                 if let (true, None, Some(version)) =
-                    (self.return_item_on_failure, &current, version)
+                    (self.return_item_on_failure, &current_item, version)
                 {
-                    current = self.read_if_version(context, version).await?;
+                    current_item = self.read_if_version(context, version).await?;
                 }
-                let returned = current.as_ref().filter(|_| self.return_item_on_failure);
-                let returned = returned.and_then(|item| str::from_utf8(&item.value).ok());
-                return Err(error::condition_failed().with_json_field("Item", returned));
+                let item_to_return = current_item.as_ref().filter(|_| self.return_item_on_failure);
+                let item_to_return =
+                    item_to_return.and_then(|item| str::from_utf8(&item.value).ok());
+                return Err(error::condition_failed().with_json_field("Item", item_to_return));
             }
             (WriteOutcome::OperationRejected { reason, .. }, _) => {
                 let kind = error::ErrorKind::ItemValidation;
@@ -282,7 +286,7 @@ impl PreparedWrite {
                 WriteReport::decode(&value)
             }
             (WriteOutcome::Done { version }, None)
-                if self.edit.return_values != ReturnValues::Nothing =>
+                if self.item_write.return_values != ReturnValues::Nothing =>
             {
                 Some(self.rebuild_report(context, version).await?)
             }
@@ -312,10 +316,11 @@ impl PreparedWrite {
         version: Version,
     ) -> Result<WriteReport> {
         let item = self.read_if_version(context, version).await?;
-        let new = item.as_ref().map(decode_attributes).transpose()?;
-        let returned = self.edit.returned_attributes(None, new.as_ref());
+        let new_attributes = item.as_ref().map(decode_attributes).transpose()?;
+        let returned_attributes =
+            self.item_write.returned_attributes(None, new_attributes.as_ref());
         Ok(WriteReport {
-            attributes: Some(returned.ok_or_else(error::response_lost)?),
+            attributes: Some(returned_attributes.ok_or_else(error::response_lost)?),
             ..WriteReport::default()
         })
     }
@@ -354,9 +359,9 @@ async fn write_single_item(
     let wants_metrics = wants_metrics(&mut validator, request)?;
     let write = context
         .prepare_write(WriteRequest::from_request(&table, kind, request, validator)?, &capacity)?;
-    let returned = context.execute_write(&write, &mut capacity).await?;
+    let returned_attributes = context.execute_write(&write, &mut capacity).await?;
     let metrics = wants_metrics.then(|| write.collection_metrics()).flatten();
-    let reply = JsonObject::default().with_json("Attributes", returned);
+    let reply = JsonObject::default().with_json("Attributes", returned_attributes);
     Ok(capacity.add_to_response(reply.with_json("ItemCollectionMetrics", metrics)))
 }
 

@@ -52,8 +52,9 @@ fn parse_range(text: &str) -> Option<MediaRange<'_>> {
 /// Returns the q-value of the most specific range that matches `media_type`, or `None` if none
 /// matches.
 fn quality(ranges: &[MediaRange<'_>], media_type: &str) -> Option<u32> {
-    let essence = media_type.split(';').next().unwrap_or_default().trim();
-    let (main_type, subtype) = essence.split_once('/').unwrap_or((essence, ""));
+    let type_without_params = media_type.split(';').next().unwrap_or_default().trim();
+    let (main_type, subtype) =
+        type_without_params.split_once('/').unwrap_or((type_without_params, ""));
     ranges
         .iter()
         .filter_map(|range| {
@@ -74,13 +75,13 @@ fn quality(ranges: &[MediaRange<'_>], media_type: &str) -> Option<u32> {
 
 /// Returns the offered type that the client prefers, or `None` if it accepts none. Without an
 /// `Accept` header, returns the first.
-pub fn best_match<'a>(headers: &HeaderMap, offered: &[&'a str]) -> Option<&'a str> {
+pub fn best_match<'a>(headers: &HeaderMap, offered_types: &[&'a str]) -> Option<&'a str> {
     let ranges = parse_ranges(headers);
     if ranges.is_empty() {
-        return offered.first().copied();
+        return offered_types.first().copied();
     }
     let mut best_match = None;
-    for media_type in offered {
+    for media_type in offered_types {
         let q_value = quality(&ranges, media_type).unwrap_or(0);
         if q_value > best_match.map_or(0, |(_, best_q_value)| best_q_value) {
             best_match = Some((*media_type, q_value));

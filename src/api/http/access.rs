@@ -42,8 +42,8 @@ pub use self::permissions::RequiredPermission;
 /// How often the node rechecks that it is in contact with its peers and that its access keys are
 /// current.
 const FRESHNESS_CHECK_INTERVAL_MS: u64 = 1_000;
-/// How many times a request polls for a restarted or resumed node to sync its access keys. The
-/// total wait is at most one second.
+/// Maximum number of times a request checks whether this node has synced access keys after a
+/// restart or pause. The total wait is at most one second.
 const KEY_SYNC_MAX_POLLS: usize = 100;
 const KEY_SYNC_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The `Authorization` scheme for access keys (RFC 6750).
@@ -213,7 +213,7 @@ impl AccessControl {
                 {
                     (Principal::Unauthenticated(AuthFailure::KeysNotSynced), presented_key_id)
                 }
-                found => found,
+                auth_result => auth_result,
             }
         } else {
             (Principal::Unauthenticated(AuthFailure::MissingKey), None)
@@ -294,7 +294,7 @@ fn authenticate_header(
     let mut values = headers.get_all(AUTHORIZATION).iter();
     let text = match (values.next(), values.next()) {
         (Some(value), None) => value.to_str().unwrap_or_default().trim(),
-        // Multiple `Authorization` headers are ambiguous.
+        // Reject requests with multiple `Authorization` headers, which are ambiguous.
         _ => return (Principal::Unauthenticated(AuthFailure::UnknownKey), None),
     };
     if text.starts_with(signing::AUTH_SCHEME) {
@@ -419,7 +419,8 @@ impl Caller<'_> {
         self.principal == Principal::AuthDisabled
     }
 
-    /// Returns the caller's access key, or `None` if it did not authenticate with one.
+    /// Returns the caller's access key, or `None` if the caller did not authenticate with an access
+    /// key.
     fn key(&self) -> Option<&AccessKey> {
         match self.principal {
             Principal::Key(id) => self.catalog.as_ref()?.key(id),
@@ -427,7 +428,8 @@ impl Caller<'_> {
         }
     }
 
-    /// Returns the rate limits of the caller's access key, or `None` if it has none.
+    /// Returns the id and rate limits of the caller's access key, or `None` if there is no key or
+    /// the key is unlimited.
     fn limits(&self) -> Option<(KeyId, RateLimits)> {
         let Principal::Key(id) = self.principal else {
             return None;
@@ -445,7 +447,8 @@ impl Caller<'_> {
         !self.is_stale && key.is_some_and(|key| key.allows(action, scope))
     }
 
-    /// Returns true if the table is visible to the caller, which requires any permission on it.
+    /// Returns true if the table is visible to the caller, which requires at least one permission
+    /// on the table.
     pub fn can_see_table(&self, table: &str) -> bool {
         self.access_control.mode != AuthMode::Enforce
             || self
@@ -453,8 +456,8 @@ impl Caller<'_> {
                 .is_some_and(|key| key.grants.iter().any(|grant| grant.matches_table(table)))
     }
 
-    /// Checks that the caller may perform `action` on `scope`. Fails with 401 if it is
-    /// unauthenticated, and otherwise with 403.
+    /// Checks that the caller may perform `action` on `scope`. Fails with 401 if the caller is
+    /// unauthenticated, or with 403 if the caller lacks the permission.
     pub fn authorize(&self, action: Action, scope: Scope<'_>) -> Result<(), Problem> {
         if self.is_auth_disabled() {
             return Ok(());
@@ -471,7 +474,8 @@ impl Caller<'_> {
         match self.principal {
             Principal::Key(_) if !self.is_stale => Ok(()),
             Principal::AuthDisabled => Ok(()),
-            // Report the failure under `observe`, the weakest permission.
+            // Deny the request (or warn), labelling the failure in metrics and logs with `observe`,
+            // the weakest permission.
             _ => self.deny_or_warn(Action::Observe, ""),
         }
     }
@@ -511,8 +515,9 @@ impl Caller<'_> {
             _ => ClientId::Anonymous(self.remote_addr.map(|remote_addr| remote_addr.ip())),
         };
         let rejection_log = &self.access_control.state.rejection_log;
-        let unlogged = rejection_log.should_log(client, reason, self.clock.now().monotonic_ms)?;
-        Some((unlogged > 0).then_some(unlogged))
+        let suppressed_count =
+            rejection_log.should_log(client, reason, self.clock.now().monotonic_ms)?;
+        Some((suppressed_count > 0).then_some(suppressed_count))
     }
 
     /// Logs a rejected request and the reason, subject to throttling by [`RejectionLog`].
@@ -543,8 +548,8 @@ impl Caller<'_> {
         }
     }
 
-    /// Builds the error for a caller that is unauthenticated or lacks the grant `missing`.
-    fn access_error(&self, missing: &str) -> Problem {
+    /// Builds the error for a caller that is unauthenticated or lacks `missing_grant`.
+    fn access_error(&self, missing_grant: &str) -> Problem {
         match self.principal {
             _ if self.is_stale => Problem::new(
                 ErrorCode::NotReady,
@@ -556,18 +561,18 @@ impl Caller<'_> {
                 "a request that is signed with the cluster's secret is valid for /v1/access/keys \
                  only; ",
             ),
-            Principal::AuthDisabled | Principal::Key(_) => forbidden(missing),
+            Principal::AuthDisabled | Principal::Key(_) => forbidden(missing_grant),
         }
     }
 }
 
 /// Builds a 403 `forbidden` error that names the missing grant.
-fn forbidden(missing: &str) -> Problem {
+fn forbidden(missing_grant: &str) -> Problem {
     Problem::new(
         ErrorCode::Forbidden,
-        format_args!("permission denied: the access key lacks {missing}"),
+        format_args!("permission denied: the access key lacks {missing_grant}"),
     )
-    .with_field("missing", missing.into())
+    .with_field("missing", missing_grant.into())
 }
 
 /// Formats the narrowest grant that allows `action` on `scope`, such as `read:carts`.

@@ -48,14 +48,15 @@ use crate::{ApiRequest, ApiResult, Body, headers, path, strict};
 
 /// Maximum number of items in a page of state hashes or in a request body.
 const MAX_ITEMS: u32 = 10_000;
-/// Maximum number of items in a page with values, which then takes one or two milliseconds.
+/// Maximum number of items in a backup page that includes values. A page of this size takes 1 to 2
+/// ms to produce.
 const MAX_ITEMS_WITH_VALUES: u32 = 512;
 /// The number of items encoded before yielding to other tasks.
 const YIELD_INTERVAL_ITEMS: usize = 32;
 /// Maximum request body size, equal to the largest peer message.
 const MAX_BODY_BYTES: u64 = MAX_FRAME_BYTES as u64;
-/// The number of items restored concurrently, which share commits. A hundred would delay client
-/// requests by tens of milliseconds.
+/// Number of items restored concurrently, so that their writes share storage commits. Kept small:
+/// 100 would delay client requests by tens of milliseconds.
 const CHUNK_SIZE: usize = 20;
 
 impl Endpoint {
@@ -71,8 +72,8 @@ impl Endpoint {
             if auth.has_method(&Method::PUT) {
                 return authorize_restore();
             }
-            // A restore may verify its items without read permission. `read_page` then returns only
-            // state hashes.
+            // Also admit callers that may restore but not read the table, so that they can verify a
+            // restore. `read_page` returns only state hashes to such callers.
             auth.authorize_table(Action::Read)
                 .or_else(|read_error| authorize_restore().map_err(|_| read_error))
         }),
@@ -228,14 +229,16 @@ async fn read_page(
     let rate_limits = RateLimitScope::for_background_work(request.caller, table);
     rate_limits.admit(node, usage::SINGLE_READ)?;
     let (segment_number, segment_count) = parse_segment(&query, node.partition_count())?;
-    let boundary = |segment_number: u64| {
+    let segment_boundary = |segment_number: u64| {
         (segment_number * u64::from(node.partition_count()) / segment_count) as u32
     };
-    let (first, last) =
-        (Partition(boundary(segment_number - 1)), boundary(segment_number).saturating_sub(1));
+    let (first_partition, last_partition) = (
+        Partition(segment_boundary(segment_number - 1)),
+        segment_boundary(segment_number).saturating_sub(1),
+    );
     if query.flag("sums")? {
         request.caller.authorize(Action::Read, AccessScope::Table(&table.name))?;
-        return checksums(node, table, first.0..=last, quorum).await;
+        return checksums(node, table, first_partition.0..=last_partition, quorum).await;
     }
     let scope_parts = [
         b"copies".to_vec(),
@@ -246,7 +249,7 @@ async fn read_page(
     let scope = CursorScope { table: table.id, query_parts: &scope_parts };
     let position = match query.get("cursor").filter(|cursor| !cursor.is_empty()) {
         Some(cursor) => scope.decode(cursor)?,
-        None => ScanPosition { partition: first, after: None },
+        None => ScanPosition { partition: first_partition, after: None },
     };
     let hashes_only = query.flag("states")?;
     let is_restore_check = hashes_only && table.definition.restoring.is_some();
@@ -256,7 +259,7 @@ async fn read_page(
     let mut scan_request = ScanPageRequest {
         table: table.id,
         position,
-        last_partition: Partition(last),
+        last_partition: Partition(last_partition),
         range: KeyRange::for_table(table.id),
         buckets,
         reverse: false,
@@ -290,9 +293,9 @@ async fn encode_page(page: ScanPage, hashes_only: bool, scope: &CursorScope<'_>)
         let key = strip_table_id(&item.key);
         let record = match item.response {
             NodeResponse::Siblings { set, .. } if !hashes_only => {
-                BackupRecord::Item(key, item.state, set)
+                BackupRecord::Item(key, item.state_hash, set)
             }
-            _ => BackupRecord::ItemHash(key, item.state),
+            _ => BackupRecord::ItemHash(key, item.state_hash),
         };
         backup_stream::write(record, &mut document);
     }
@@ -313,11 +316,12 @@ async fn read_selected(
         return by_key::read(node, table, keys, request, permit).await;
     }
     let mut records = records.into_iter();
-    let (Some(BackupRecord::BucketFilter(width, wanted)), None) = (records.next(), records.next())
+    let (Some(BackupRecord::BucketFilter(bucket_count, requested_buckets)), None) =
+        (records.next(), records.next())
     else {
         return Err(Problem::bad_request("the body must list only the requested items or buckets"));
     };
-    let buckets = BucketFilter::new(width, wanted);
+    let buckets = BucketFilter::new(bucket_count, requested_buckets);
     if !buckets.is_well_formed() {
         return Err(Problem::bad_request("invalid bucket selection"));
     }
@@ -333,8 +337,8 @@ async fn checksums(
 ) -> ApiResult {
     let mut document = Vec::new();
     if table.definition.is_strict() {
-        // Strict tables have no partition checksums, so report them as unknown. The backup still
-        // needs these records for the table id.
+        // Strict tables have no partition checksums, so send a placeholder record per partition:
+        // the backup client reads the table id from these records.
         for partition in partitions {
             let checksums = BucketHashes {
                 hashes: vec![MerkleHash::default()],

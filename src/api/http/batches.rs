@@ -44,12 +44,12 @@ pub const MAX_BATCH_BYTES: u64 = 16 << 20;
 /// The number of batch requests executed concurrently: enough to share a commit, but within the
 /// per-core limit for single requests (`ITEM_REQUESTS_PER_CORE`).
 const CHUNK_SIZE: usize = 100;
-/// For concurrency limiting, this many batched requests count as one single request, which costs
-/// about the same.
+/// Number of batched requests per concurrency permit. This many batched requests cost about as much
+/// as one standalone request.
 const REQUESTS_PER_PERMIT: usize = 3;
 
-/// Maximum total size of the large items in one chunk. An item above this limit is the only large
-/// item in its chunk.
+/// Maximum total size of the large items in one concurrently executed chunk of a batch. An item
+/// above this limit is the only large item in its chunk.
 const MAX_CHUNK_LARGE_ITEM_BYTES: u64 = MAX_BATCH_BYTES;
 
 impl Endpoint {
@@ -273,7 +273,9 @@ async fn handle(
                     let result = result.next().expect("each executed request has a result");
                     match entry.check_table_not_replaced(node) {
                         Ok(()) => responses.push_result(entry, result, timed_out),
-                        Err(moved) => responses.push(&EntryResponse::problem(entry, moved)),
+                        Err(table_replaced_error) => {
+                            responses.push(&EntryResponse::problem(entry, table_replaced_error))
+                        }
                     }
                 }
             }
@@ -322,7 +324,8 @@ async fn execute_chunk(
     result.map(|result| result.expect("each request has a result")).collect()
 }
 
-/// Returns the size of the request's item if it is large and must be read, and otherwise 0.
+/// Returns the size in bytes of the entry's item if the node tracks the item as large and the
+/// request must read it. Otherwise returns 0.
 pub(super) fn large_item_size(node: &Node, entry: &ValidatedEntry) -> u64 {
     match entry.kind {
         EntryKind::Put if entry.table.module.is_none() => 0,
@@ -331,23 +334,25 @@ pub(super) fn large_item_size(node: &Node, entry: &ValidatedEntry) -> u64 {
     }
 }
 
-/// Splits the next chunk off `remaining`. Also returns the total size of its large items.
+/// Removes from `remaining` the next chunk of requests to execute concurrently. Returns the chunk
+/// and the total size of the large items in the chunk.
 fn next_chunk<'c>(
     node: &Node,
     remaining: &mut &'c [ValidatedEntry],
 ) -> (&'c [ValidatedEntry], u64) {
-    let mut total = 0;
+    let mut total_large_bytes = 0;
     let fits = |entry: &&ValidatedEntry| {
         let large_bytes = large_item_size(node, entry);
-        let fits =
-            total == 0 || large_bytes == 0 || total + large_bytes <= MAX_CHUNK_LARGE_ITEM_BYTES;
-        total += if fits { large_bytes } else { 0 };
+        let fits = total_large_bytes == 0
+            || large_bytes == 0
+            || total_large_bytes + large_bytes <= MAX_CHUNK_LARGE_ITEM_BYTES;
+        total_large_bytes += if fits { large_bytes } else { 0 };
         fits
     };
     let count = remaining.iter().take(CHUNK_SIZE).take_while(fits).count();
     let (chunk, tail) = remaining.split_at(count);
     *remaining = tail;
-    (chunk, total)
+    (chunk, total_large_bytes)
 }
 
 /// A batch's usage, charged against the rate limits of its tables and of the client's access key.
@@ -399,7 +404,7 @@ impl BatchUsage {
         rate_limits::admit(node, &charges)
     }
 
-    /// Charges the bytes of the values that were read.
+    /// Charges the size of each value read to the rate limits of its table and of the access key.
     pub fn charge<'a>(
         &self,
         node: &Node,
@@ -426,7 +431,7 @@ impl BatchUsage {
 struct BatchResponseBuilder {
     /// The serialized responses, separated by commas.
     text: Vec<u8>,
-    failed: usize,
+    failed_count: usize,
     /// Whether any write was applied or may have been.
     may_have_written: bool,
     /// Whether the response has reached its size limit.
@@ -439,7 +444,7 @@ impl BatchResponseBuilder {
     }
 
     fn push_text(&mut self, response: &EntryResponse<'_>, text: &[u8]) {
-        self.failed += usize::from(response.has_failed);
+        self.failed_count += usize::from(response.has_failed);
         self.may_have_written |= response.may_have_written;
         if !self.text.is_empty() {
             self.text.push(b',');
@@ -460,20 +465,20 @@ impl BatchResponseBuilder {
         });
     }
 
-    fn into_response(self, requests: usize) -> Response<Body> {
+    fn into_response(self, request_count: usize) -> Response<Body> {
         let responses = [b"\"answers\":[", &self.text[..], b"]"].concat();
-        if self.failed > 0 {
+        if self.failed_count > 0 {
             let detail = format_args!(
-                "{} of {requests} requests failed; each response has its status, and a write \
+                "{} of {request_count} requests failed; each response has its status, and a write \
                  that is stored \"no\" can be retried",
-                self.failed
+                self.failed_count
             );
             let problem = Problem::new(ErrorCode::BatchIncomplete, detail);
             let problem =
                 if self.may_have_written { problem.with_unknown_outcome() } else { problem };
             return problem
                 .for_method(&Method::POST)
-                .with_field("failed", json!(self.failed))
+                .with_field("failed", json!(self.failed_count))
                 .into_response_with(&responses);
         }
         let text = [b"{", &responses[..], b"}\n"].concat();

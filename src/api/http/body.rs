@@ -85,7 +85,8 @@ impl RequestBody {
                     return Err(too_large());
                 }
                 if first_chunk.is_empty() && buffer.is_empty() {
-                    // Most bodies arrive in a single chunk, which need not be copied.
+                    // Keep the first chunk without copying it: most bodies arrive in a single
+                    // chunk.
                     first_chunk = data;
                 } else {
                     if buffer.is_empty() {
@@ -128,13 +129,15 @@ impl RequestBody {
             return;
         };
         if self.expects_continue {
-            // Polling the body would send `100 Continue` and make the client upload it.
+            // Do not drain the body: polling it would send `100 Continue` and make the client start
+            // the upload.
             return;
         }
         if drain_buffered(&mut incoming) {
             return;
         }
-        // These tasks are bounded: each ends with its connection, and connections are limited.
+        // Drain the rest of the body in a background task. The connection limit bounds the number
+        // of such tasks, because each ends with its connection.
         tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
             while let Some(Ok(_)) = incoming.frame().await {}
         }));

@@ -46,7 +46,7 @@ const MAX_WAIT_MS: u64 = 60_000;
 /// The interval at which an idle stream sends a cursor. It leaves a margin below the documented ten
 /// seconds.
 const HEARTBEAT_MS: u64 = 9_000;
-/// The format version that introduced change feed cursors.
+/// The serialization format version that introduced change feed cursors.
 const MIN_CURSOR_FORMAT: u32 = 4;
 /// Included in the cursor's checksum to distinguish change feed cursors from other cursors.
 const CURSOR_SCOPE_PARTS: &[&[u8]] = &[b"changes"];
@@ -54,7 +54,8 @@ const CURSOR_SCOPE_PARTS: &[&[u8]] = &[b"changes"];
 /// One client's position and settings for reading a table's change feed.
 struct ChangeFeedReader {
     table: Arc<Table>,
-    /// The table's history settings, if the client requested every change.
+    /// The table's history settings if the client requested every change (`every=true`); `None` if
+    /// the client wants only each item's latest state.
     history: Option<HistoryDefinition>,
     feed_request: ChangeFeedRequest,
     rate_limits: RateLimitScope,
@@ -171,23 +172,24 @@ async fn handle(
     let reader = ChangeFeedReader::new(node, table, parts, is_streaming, rate_limits);
     let reader = reader.map_err(|problem| or_not_ready(node, problem))?;
     reader.rate_limits.admit(node, usage::SINGLE_READ)?;
-    // Check for overload, but do not keep the permit: a waiting long poll holds no data.
+    // Fail if the node is overloaded, but release the concurrency permit at once: a waiting long
+    // poll buffers no data.
     drop(limiter.try_acquire()?);
-    let page = reader.next(node).await?;
+    let page = reader.next_page(node).await?;
     let authorization = caller.read_authorization(&reader.table.name, None);
     // Recheck authorization, because the long poll may have taken a minute.
     authorization.check(node)?;
     let body = if is_streaming {
-        let (lines, rx) = mpsc::channel(1);
-        let client = PageStream {
+        let (line_sender, rx) = mpsc::channel(1);
+        let page_stream = PageStream {
             node: node.clone(),
             limiter: limiter.clone(),
             rate_limits: reader.rate_limits.clone(),
             authorization,
             description: format!("the changes of {}", reader.table.name),
-            sender: lines,
+            sender: line_sender,
         };
-        tokio::spawn(stream_changes(client, reader, page));
+        tokio::spawn(stream_changes(page_stream, reader, page));
         ResponseBody::Streaming(rx)
     } else {
         let text =
@@ -216,7 +218,8 @@ impl ChangeFeedReader {
                 "limit is 0, and a stream sends items; omit limit, or request application/json",
             ));
         }
-        // A stream sends its initial cursor immediately.
+        // Do not long-poll for the first page of a streaming response, so that the client gets its
+        // initial cursor immediately.
         let wait_ms = if is_streaming { 0 } else { parse_wait_ms(&query)? };
         let feed_request = ChangeFeedRequest {
             table: table.id,
@@ -236,7 +239,7 @@ impl ChangeFeedReader {
     }
 
     /// Fetches the next page of changes after the reader's position.
-    async fn next(&self, node: &Node) -> Result<ChangePage, Rejection> {
+    async fn next_page(&self, node: &Node) -> Result<ChangePage, Rejection> {
         let feed_request = self.feed_request.clone();
         let Some(history) = self.history else {
             let ChangeFeedPage { items, cursor, .. } = node.read_changes(feed_request).await?;
@@ -259,8 +262,10 @@ impl ChangeFeedReader {
             let mut item = ItemJson::from_change(&self.table, &change.new);
             let old = change.old.as_ref();
             item.old = old.map(|old| Box::new(ItemJson::from_page_item(&self.table, old, false)));
-            let name = change.transaction.map(|name| u128::from_be_bytes(name.0));
-            item.transaction = name.map(|name| format!("{name:032x}"));
+            let transaction_id =
+                change.transaction.map(|transaction_id| u128::from_be_bytes(transaction_id.0));
+            item.transaction =
+                transaction_id.map(|transaction_id| format!("{transaction_id:032x}"));
             item
         })
     }
@@ -275,8 +280,9 @@ impl ChangeFeedReader {
 
     /// Encodes a feed position as an opaque cursor.
     fn encode_cursor(&self, position: &ChangeFeedCursor) -> String {
-        // Use the oldest possible format, named in the first byte, because the next request may go
-        // to a node with an older release.
+        // Encode the cursor in the oldest format version that can represent it, because the next
+        // request may reach a node running an older release. The first byte stores the format
+        // version.
         let (version, position) = format::encode_oldest(position, MIN_CURSOR_FORMAT);
         let mut bytes = vec![version as u8];
         bytes.extend(position);
@@ -286,8 +292,8 @@ impl ChangeFeedReader {
         self.with_scope(|scope| scope.encode_bytes(bytes))
     }
 
-    /// Decodes and validates a cursor. For a history, caps the assumed retention at its value when
-    /// the cursor was issued.
+    /// Decodes and validates a change feed cursor. When reading a table's history, lowers the
+    /// reader's retention period to the one stored in the cursor, if that is shorter.
     fn decode_cursor(
         &mut self,
         partitions: u32,
@@ -361,25 +367,30 @@ pub fn parse_wait_ms(query: &Query) -> Result<u64, Problem> {
 
 /// Streams changes until the client disconnects or a read fails. The last line contains the cursor
 /// at which to resume.
-async fn stream_changes(client: PageStream, mut reader: ChangeFeedReader, mut page: ChangePage) {
+async fn stream_changes(
+    page_stream: PageStream,
+    mut reader: ChangeFeedReader,
+    mut page: ChangePage,
+) {
     loop {
         let lines = pagination::to_ndjson(reader.items(&page), reader.encode_cursor(&page.cursor));
-        if !client.send(lines, page.changes.len()).await {
+        if !page_stream.send(lines, page.changes.len()).await {
             return;
         }
         reader.feed_request.start = ChangeFeedStart::After(page.cursor);
         reader.feed_request.wait_ms = HEARTBEAT_MS;
-        // Wait for admission, but do not keep the permit: a waiting long poll holds no data.
-        if client.wait_for_admission().await.is_none() {
+        // Wait until the next read is admitted, then release the concurrency permit: a waiting long
+        // poll buffers no data.
+        if page_stream.wait_for_admission().await.is_none() {
             return;
         }
         let next = tokio::select! {
-            next = reader.next(&client.node) => next,
-            () = client.sender.closed() => return,
+            next = reader.next_page(&page_stream.node) => next,
+            () = page_stream.sender.closed() => return,
         };
         page = match next {
             Ok(page) => page,
-            Err(rejection) => return client.log_early_end(rejection),
+            Err(rejection) => return page_stream.log_early_end(rejection),
         };
     }
 }

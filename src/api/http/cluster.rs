@@ -152,14 +152,14 @@ async fn get_cluster_status(node: &Node, request: &ApiRequest<'_>) -> ApiResult 
             "layout_version": view.layout_version,
             "layout_read": view.read_layout_version,
             "members": members,
-            "under_replicated": view.under_replicated,
+            "under_replicated": view.under_replicated_partitions,
             "strays": view.misplaced_items,
             "transfers": transfers,
     });
     if let Some(strict) = strict {
         document["strict"] = strict::status_to_json(&strict);
     }
-    Ok(crate::json(StatusCode::OK, &document))
+    Ok(crate::json_response(StatusCode::OK, &document))
 }
 
 fn transfer_to_json(transfer: &TransferView) -> Value {
@@ -177,11 +177,11 @@ fn member_to_json(member: &MemberView) -> Value {
         "address": member.address.as_ref(),
         "release": member.release,
         "status": member.status,
-        "up": member.up,
+        "up": member.is_up,
         "zone": member.zone.as_ref(),
         "weight": member.weight,
-        "partitions": member.partitions,
-        "hints": member.hints,
+        "partitions": member.partition_count,
+        "hints": member.hint_count,
         "clock_offset_us": member.clock_offset_us,
         "access": member.security_status.mode,
         "secrets": member.security_status.fingerprints(),
@@ -244,7 +244,7 @@ async fn leave(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     if !warnings.is_empty() {
         document["warnings"] = json!(warnings);
     }
-    Ok(crate::json(StatusCode::ACCEPTED, &document))
+    Ok(crate::json_response(StatusCode::ACCEPTED, &document))
 }
 
 impl Endpoint {
@@ -296,50 +296,52 @@ fn drain(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let change = format!("members: {} is {status}", node.name());
     audit::record_change(request, node.name(), &change);
     let document = json!({"node": node.name(), "status": status});
-    Ok(crate::json(StatusCode::OK, &document))
+    Ok(crate::json_response(StatusCode::OK, &document))
 }
 
-/// Returns warnings for tables whose N or W exceeds the number of remaining nodes.
+/// Returns warnings for tables whose replication factor (N) or write quorum (W) exceeds the number
+/// of nodes left after this node leaves.
 fn decommission_warnings(node: &Node) -> Vec<String> {
     let view = node.cluster_view();
-    let remains = |member: &&MemberView| {
+    let is_remaining = |member: &&MemberView| {
         matches!(member.status, "up" | "joining") && *member.node != *node.name()
     };
-    let staying = view.members.iter().filter(remains).count();
+    let remaining_node_count = view.members.iter().filter(is_remaining).count();
     let tables = node.tables();
-    let mut under_replicated: Vec<&str> = Vec::new();
-    let mut unwritable: Vec<&str> = Vec::new();
+    let mut under_replicated_tables: Vec<&str> = Vec::new();
+    let mut unwritable_tables: Vec<&str> = Vec::new();
     for (name, table) in tables.iter() {
         let n = table.definition.n;
-        if n as usize > staying {
-            under_replicated.push(name);
+        if n as usize > remaining_node_count {
+            under_replicated_tables.push(name);
         }
         // Strict tables stay writable, because their Raft groups shrink to the number of nodes.
-        let below_write_quorum = table.definition.w.resolve(n).unwrap_or(n) as usize > staying;
+        let below_write_quorum =
+            table.definition.w.resolve(n).unwrap_or(n) as usize > remaining_node_count;
         if below_write_quorum && !table.definition.is_strict() {
-            unwritable.push(name);
+            unwritable_tables.push(name);
         }
     }
     let format_names = |tables: &[&str]| {
-        let first = tables[..tables.len().min(MAX_TABLES_IN_WARNING)].join(", ");
+        let listed_names = tables[..tables.len().min(MAX_TABLES_IN_WARNING)].join(", ");
         match tables.len().saturating_sub(MAX_TABLES_IN_WARNING) {
-            0 => first,
-            more => format!("{first} and {more} more"),
+            0 => listed_names,
+            omitted_count => format!("{listed_names} and {omitted_count} more"),
         }
     };
     let mut warnings = Vec::new();
-    if !under_replicated.is_empty() {
+    if !under_replicated_tables.is_empty() {
         warnings.push(format!(
-            "{staying} nodes stay, and these tables have a larger n: {}; their items will have \
+            "{remaining_node_count} nodes stay, and these tables have a larger n: {}; their items will have \
              fewer replicas",
-            format_names(&under_replicated)
+            format_names(&under_replicated_tables)
         ));
     }
-    if !unwritable.is_empty() {
+    if !unwritable_tables.is_empty() {
         warnings.push(format!(
-            "writes to these tables need more than the {staying} nodes that stay, and will be \
+            "writes to these tables need more than the {remaining_node_count} nodes that stay, and will be \
              rejected: {}; lower their n or w",
-            format_names(&unwritable)
+            format_names(&unwritable_tables)
         ));
     }
     warnings
@@ -391,7 +393,7 @@ async fn remove_member(node: &Node, member: &str, request: &ApiRequest<'_>) -> A
     let name = node.remove_member(&member).await?;
     audit::record_change(request, node.name(), &format!("members: {name} is removed"));
     let document = json!({"node": name, "status": "removed"});
-    Ok(crate::json(StatusCode::ACCEPTED, &document))
+    Ok(crate::json_response(StatusCode::ACCEPTED, &document))
 }
 
 impl Endpoint {
@@ -464,12 +466,12 @@ fn get_ring(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let node_to_json =
         |(name, address): &(Arc<str>, Arc<str>)| json!({"node": **name, "address": **address});
     let nodes: Vec<Value> = view.nodes.iter().map(node_to_json).collect();
-    Ok(crate::json(
+    Ok(crate::json_response(
         StatusCode::OK,
         &json!({
             "node": *view.node,
             "cluster": view.cluster,
-            "layout": view.layout,
+            "layout": view.layout_version,
             "partitions": view.primaries.len(),
             "nodes": nodes,
             "owners": view.primaries,
@@ -544,25 +546,25 @@ fn get_placement(
         .ok_or_else(Problem::no_such_table)?;
     let key = path::partition_key(partition_key)?;
     let view = node.ring_view(&table, &key).ok_or_else(no_layout_error)?;
-    let preference: Vec<Value> = view
-        .preference
+    let preference_list: Vec<Value> = view
+        .preference_list
         .iter()
         .map(|replica| {
             json!({
                 "node": replica.node.as_ref(),
                 "address": replica.address.as_ref(),
-                "up": replica.up,
-                "primary": replica.primary,
+                "up": replica.is_up,
+                "primary": replica.is_primary,
             })
         })
         .collect();
-    Ok(crate::json(
+    Ok(crate::json_response(
         StatusCode::OK,
         &json!({
             "table": table,
             "position": view.position.to_string(),
             "partition": view.partition.0,
-            "preference_list": preference,
+            "preference_list": preference_list,
         }),
     ))
 }

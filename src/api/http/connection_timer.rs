@@ -23,7 +23,7 @@ pub struct ConnectionTimer(Arc<Mutex<TimerState>>);
 /// The Tokio timer shared by all sleeps of a connection.
 #[derive(Default)]
 struct TimerState {
-    /// Created lazily by the first sleep.
+    /// The shared Tokio timer, created when the connection's first sleep is polled.
     tokio_sleep: Option<Pin<Box<tokio::time::Sleep>>>,
     /// The waker currently registered with the Tokio timer.
     registered_waker: Option<Waker>,
@@ -93,7 +93,7 @@ mod tests {
 
     use super::*;
 
-    /// Longer than any successful test takes.
+    /// A sleep duration long enough that it never elapses during a passing test.
     const LONG_SLEEP: Duration = Duration::from_secs(60);
     const SHORT_SLEEP: Duration = Duration::from_millis(10);
 
@@ -105,14 +105,14 @@ mod tests {
     #[tokio::test]
     async fn sleeps_sharing_a_timer_keep_their_own_deadlines() {
         let timer = ConnectionTimer::default();
-        let mut long = timer.sleep(LONG_SLEEP);
-        assert!(!is_ready(&mut long).await);
+        let mut long_sleep = timer.sleep(LONG_SLEEP);
+        assert!(!is_ready(&mut long_sleep).await);
         // This sleep's deadline is earlier than the shared timer's.
         let start = timer.now();
         timer.sleep(SHORT_SLEEP).await;
         assert!(timer.now() >= start + SHORT_SLEEP);
         // The shared timer has fired, but the longer sleeps are still pending.
-        assert!(!is_ready(&mut long).await);
+        assert!(!is_ready(&mut long_sleep).await);
         assert!(!is_ready(&mut timer.sleep(LONG_SLEEP)).await);
         timer.sleep(SHORT_SLEEP).await;
         // A sleep whose deadline has passed completes immediately.
@@ -122,9 +122,9 @@ mod tests {
     #[tokio::test]
     async fn timer_is_rearmed_after_spurious_wakeup() {
         let timer = ConnectionTimer::default();
-        let mut dropped = timer.sleep(SHORT_SLEEP);
-        assert!(!is_ready(&mut dropped).await);
-        drop(dropped);
+        let mut dropped_sleep = timer.sleep(SHORT_SLEEP);
+        assert!(!is_ready(&mut dropped_sleep).await);
+        drop(dropped_sleep);
         // The timer is still set for the dropped sleep. The new sleep is woken early and must keep
         // waiting until its own deadline.
         let start = timer.now();
@@ -146,8 +146,8 @@ mod tests {
         let mut sleep = timer.sleep(SHORT_SLEEP);
         let task = tokio::spawn(poll_fn(move |context| {
             while tokio::task::coop::has_budget_remaining() {
-                let used = pin!(tokio::task::coop::consume_budget()).poll(context);
-                assert!(used.is_ready(), "there was budget");
+                let budget_poll = pin!(tokio::task::coop::consume_budget()).poll(context);
+                assert!(budget_poll.is_ready(), "there was budget");
             }
             sleep.as_mut().poll(context)
         }));

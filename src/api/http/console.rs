@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::access::RequiredPermission;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
-use crate::headers::{NO_SNIFFING, etag};
+use crate::headers::{NO_SNIFFING, set_etag};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
 use crate::{ApiRequest, ApiResult, Body};
@@ -100,8 +100,8 @@ impl StaticFile {
     }
 
     /// Returns true if the request's `If-None-Match` header contains this file's ETag.
-    fn matches_if_none_match(&self, request: &HeaderMap) -> bool {
-        let if_none_match = request.get_all(IF_NONE_MATCH).iter();
+    fn matches_if_none_match(&self, request_headers: &HeaderMap) -> bool {
+        let if_none_match = request_headers.get_all(IF_NONE_MATCH).iter();
         if_none_match
             .flat_map(|etags| etags.as_bytes().split(|byte| *byte == b','))
             .map(<[u8]>::trim_ascii)
@@ -171,23 +171,23 @@ fn handle(file: Option<&str>, request: &ApiRequest<'_>) -> ApiResult {
     serve(file.unwrap_or(INDEX_FILE), &request.parts.headers)
 }
 
-fn serve(name: &str, request: &HeaderMap) -> ApiResult {
-    let found = FILES.iter().find(|file| file.name == name);
-    let file = found.ok_or_else(|| {
+fn serve(name: &str, request_headers: &HeaderMap) -> ApiResult {
+    let matching_file = FILES.iter().find(|file| file.name == name);
+    let file = matching_file.ok_or_else(|| {
         Problem::new(
             ErrorCode::NoSuchPath,
             "the console has no such file; its start page is /console",
         )
     })?;
     let mut response = Response::new(Body::default());
-    if file.matches_if_none_match(request) {
+    if file.matches_if_none_match(request_headers) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
     } else {
         *response.body_mut() = Full::new(Bytes::from_static(file.bytes));
     }
     let response_headers = response.headers_mut();
     response_headers.insert(CONTENT_TYPE, file.content_type());
-    etag(response_headers, file.etag.clone());
+    set_etag(response_headers, file.etag.clone());
     response_headers.insert(CONTENT_SECURITY_POLICY, CONSOLE_CSP);
     response_headers.insert(X_CONTENT_TYPE_OPTIONS, NO_SNIFFING);
     response_headers.insert(REFERRER_POLICY, NO_REFERRER);
@@ -216,9 +216,10 @@ mod tests {
 
     #[tokio::test]
     async fn every_file_is_served_with_security_headers() {
-        let served: BTreeSet<String> = FILES.iter().map(|file| file.name.to_owned()).collect();
-        assert_eq!(served, files_on_disk());
-        for name in served {
+        let served_names: BTreeSet<String> =
+            FILES.iter().map(|file| file.name.to_owned()).collect();
+        assert_eq!(served_names, files_on_disk());
+        for name in served_names {
             let response = serve(&name, &HeaderMap::new()).expect("a file");
             assert_eq!(response.status(), 200);
             let response_headers = response.headers().clone();
@@ -248,13 +249,13 @@ mod tests {
     #[test]
     fn unknown_files_and_path_traversal_are_rejected() {
         for name in ["", "console.rs", "../console.rs", "%69ndex.html"] {
-            let rejected = serve(name, &HeaderMap::new()).expect_err("no file");
-            assert_eq!(rejected.code(), ErrorCode::NoSuchPath, "{name}");
+            let problem = serve(name, &HeaderMap::new()).expect_err("no file");
+            assert_eq!(problem.code(), ErrorCode::NoSuchPath, "{name}");
         }
     }
 
-    /// Checks the sources, because a Content Security Policy violation would otherwise show only in
-    /// a browser.
+    /// Scans the console's source files for Content Security Policy violations, which would
+    /// otherwise show up only in a browser.
     #[test]
     fn console_has_no_inline_code_or_external_urls() {
         for file in FILES.iter() {

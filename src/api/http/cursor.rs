@@ -42,7 +42,7 @@ impl CursorScope<'_> {
         let mut bytes = vec![CURSOR_FORMAT_VERSION];
         bytes.extend(position.partition.0.to_be_bytes());
         if let Some(key) = &position.after {
-            // Omit the table id, which the scope supplies.
+            // Omit the table id from the item key: decoding restores it from the `CursorScope`.
             bytes.extend(&key.as_bytes()[size_of::<TableId>()..]);
         }
         self.encode_bytes(bytes)
@@ -56,7 +56,7 @@ impl CursorScope<'_> {
 
     /// Decodes a cursor into a scan position. Fails if it is corrupt or belongs to another query.
     pub fn decode(&self, cursor: &str) -> Result<ScanPosition, Problem> {
-        self.position(cursor).ok_or_else(invalid_cursor)
+        self.decode_position(cursor).ok_or_else(invalid_cursor)
     }
 
     /// Returns a cursor's payload, or `None` if it is malformed or its checksum does not match this
@@ -71,7 +71,7 @@ impl CursorScope<'_> {
         Some(bytes)
     }
 
-    fn position(&self, cursor: &str) -> Option<ScanPosition> {
+    fn decode_position(&self, cursor: &str) -> Option<ScanPosition> {
         let position = self.decode_bytes(cursor)?;
         let (partition, key) =
             position.strip_prefix(&[CURSOR_FORMAT_VERSION])?.split_first_chunk()?;

@@ -34,14 +34,14 @@ impl Endpoint {
 
 impl Api {
     /// Calls the handler of the matched route, or returns 404 if there is none.
-    pub(crate) async fn result(
+    pub(crate) async fn dispatch(
         &self,
         route: Option<(&'static Endpoint, PathSegments<'_>)>,
         parts: &Parts,
         header_flags: HeaderFlags,
         body: Incoming,
         caller: &Caller<'_>,
-        kind: &mut EndpointKind,
+        metrics_kind: &mut EndpointKind,
     ) -> Response<ResponseBody> {
         let Some((endpoint, path_params)) = route else {
             RequestBody::new(header_flags, body).discard();
@@ -57,8 +57,14 @@ impl Api {
                 return (self.peer_handler)(request).await.map(ResponseBody::from);
             }
             Handler::Item => {
-                let result =
-                    self.dispatch_item(&path_params, parts, header_flags, body, caller, kind);
+                let result = self.dispatch_item(
+                    &path_params,
+                    parts,
+                    header_flags,
+                    body,
+                    caller,
+                    metrics_kind,
+                );
                 return result.await;
             }
             Handler::Function(handler) => handler,
@@ -73,7 +79,7 @@ impl Api {
         if let Some(handler_kind) =
             result.as_ref().ok().and_then(|response| response.extensions().get())
         {
-            *kind = *handler_kind;
+            *metrics_kind = *handler_kind;
         }
         result.unwrap_or_else(|problem| {
             let problem = problem.for_method(&parts.method);
@@ -81,8 +87,8 @@ impl Api {
         })
     }
 
-    /// Returns the limiter for a scan. Background scans have their own, so that they do not take
-    /// permits from clients.
+    /// Returns the concurrency limiter for a scan. Background scans use a separate limiter, so that
+    /// they do not take permits from regular client requests.
     pub(crate) fn scan_limiter(&self, parts: &Parts) -> &Arc<ConcurrencyLimiter> {
         if scans::is_background_scan(parts.uri.query()) {
             &self.background_limiter
@@ -134,7 +140,7 @@ impl Api {
         {
             *kind = Endpoint::SCAN.metrics_kind(&api_request.parts.method);
             let key = Some(*partition_key);
-            let list = scans::handle_scan(
+            let scan_future = scans::handle_scan(
                 &self.node,
                 self.scan_limiter(api_request.parts),
                 table,
@@ -143,7 +149,7 @@ impl Api {
                 api_request.caller,
             );
             // Box the scan's future to keep the future of single-item requests small.
-            return Box::pin(list).await;
+            return Box::pin(scan_future).await;
         }
         let is_write = !matches!(api_request.parts.method, Method::GET | Method::HEAD);
         let written_table = is_write.then(|| table.clone());
@@ -162,8 +168,8 @@ impl Api {
     }
 }
 
-/// Counts a response's bytes against the memory limit until they are sent. A large item's
-/// reservation is held equally long.
+/// Counts a response's bytes against the node's memory limit until the response is sent.
+/// `reservation`, the memory reserved for a large item, is also held until then.
 pub(crate) async fn track_response_bytes(
     limiter: &ConcurrencyLimiter,
     response: Response<Body>,

@@ -69,15 +69,15 @@ async fn handle(
     let plan = parse_plan(node, table, request).await?;
     let run_handle = node.dry_run(plan).await?;
     let mut response = if media_type == NDJSON {
-        let (lines, rx) = mpsc::channel(MAX_BUFFERED_LINES);
-        tokio::spawn(stream_progress(node.clone(), run_handle, lines));
+        let (line_sender, rx) = mpsc::channel(MAX_BUFFERED_LINES);
+        tokio::spawn(stream_progress(node.clone(), run_handle, line_sender));
         let mut response = Response::new(ResponseBody::Streaming(rx));
         let response_headers = response.headers_mut();
         response_headers.insert(CONTENT_TYPE, HeaderValue::from_static(NDJSON));
         response
     } else {
         let report = flatten_result(run_handle.report.await)?;
-        crate::json(StatusCode::OK, &report_to_json(node, &report)).map(ResponseBody::from)
+        crate::json_response(StatusCode::OK, &report_to_json(node, &report)).map(ResponseBody::from)
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
@@ -90,10 +90,10 @@ async fn parse_plan(
     request: &mut ApiRequest<'_>,
 ) -> Result<DryRunPlan, Problem> {
     let value = headers::request_content_type(&request.parts.headers)?.unwrap_or_default();
-    let essence = value.split(';').next().unwrap_or_default().trim();
-    let (candidate, limit, examples) = if essence.eq_ignore_ascii_case(WASM_MEDIA_TYPE) {
+    let media_type = value.split(';').next().unwrap_or_default().trim();
+    let (candidate, limit, examples) = if media_type.eq_ignore_ascii_case(WASM_MEDIA_TYPE) {
         let query = Query::parse(request.parts.uri.query(), &["limit", "examples"])?;
-        let number = |param: &NumericParam| match query.get(param.name) {
+        let parse_number = |param: &NumericParam| match query.get(param.name) {
             None => Ok(param.default),
             Some(text) => text
                 .bytes()
@@ -102,7 +102,7 @@ async fn parse_plan(
                 .flatten()
                 .ok_or_else(|| param.out_of_range_error(&path::truncate(text))),
         };
-        let (limit, examples) = (number(&LIMIT_PARAM)?, number(&EXAMPLES_PARAM)?);
+        let (limit, examples) = (parse_number(&LIMIT_PARAM)?, parse_number(&EXAMPLES_PARAM)?);
         LIMIT_PARAM.check(limit)?;
         EXAMPLES_PARAM.check(examples)?;
         let bytes = request.body.read(MAX_MODULE_BYTES).await?;
@@ -163,11 +163,11 @@ fn parse_json_request(
 ) -> Result<(CandidateModule, u64, u64), Problem> {
     const BODY_SYNTAX_HINT: &str = "the body is {\"reconciler\": NAME}, {\"digest\": \"sha256:…\"} or both, \
         and \"limit\" and \"examples\" where you want them; or send a module's bytes as application/wasm";
-    let mut number = |param: &NumericParam| match body.remove(param.name) {
+    let mut parse_number = |param: &NumericParam| match body.remove(param.name) {
         None => Ok(param.default),
         Some(value) => value.as_u64().ok_or_else(|| param.out_of_range_error(&value)),
     };
-    let (limit, examples) = (number(&LIMIT_PARAM)?, number(&EXAMPLES_PARAM)?);
+    let (limit, examples) = (parse_number(&LIMIT_PARAM)?, parse_number(&EXAMPLES_PARAM)?);
     let mut text = |key: &str| match body.remove(key) {
         None => Ok(None),
         Some(Value::String(text)) => Ok(Some(text)),
@@ -185,7 +185,7 @@ fn parse_json_request(
         .map(|text| text.parse())
         .transpose()
         .map_err(|error| Problem::bad_request(format_args!("digest: {error}")))?;
-    let found: Option<&ModuleInfo> = match (&name, digest) {
+    let module_info: Option<&ModuleInfo> = match (&name, digest) {
         (None, None) => return Err(Problem::bad_request(BODY_SYNTAX_HINT)),
         (Some(name), digest) => catalog
             .reconciler(name)
@@ -194,7 +194,7 @@ fn parse_json_request(
             catalog.reconcilers().find_map(|(_, reconciler)| reconciler.module(digest))
         }
     };
-    let info = found.cloned().ok_or_else(Problem::no_such_reconciler)?;
+    let info = module_info.cloned().ok_or_else(Problem::no_such_reconciler)?;
     Ok((CandidateModule::Registered(info), limit, examples))
 }
 
@@ -227,17 +227,21 @@ fn progress_line(progress: DryRunProgress, stage: &str) -> Bytes {
 }
 
 /// Streams progress events and then the report. Stops early if the client disconnects.
-async fn stream_progress(node: Arc<Node>, run_handle: DryRunHandle, lines: mpsc::Sender<Bytes>) {
+async fn stream_progress(
+    node: Arc<Node>,
+    run_handle: DryRunHandle,
+    line_sender: mpsc::Sender<Bytes>,
+) {
     let DryRunHandle { mut progress, mut report } = run_handle;
     let outcome = loop {
         let current = *progress.borrow_and_update();
         let stage = if current.checking_laws { "laws" } else { "folding" };
-        if lines.send(progress_line(current, stage)).await.is_err() {
+        if line_sender.send(progress_line(current, stage)).await.is_err() {
             return;
         }
         tokio::select! {
             outcome = &mut report => break outcome,
-            () = lines.closed() => return,
+            () = line_sender.closed() => return,
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
     };
@@ -245,7 +249,7 @@ async fn stream_progress(node: Arc<Node>, run_handle: DryRunHandle, lines: mpsc:
         Ok(report) => json!({ "event": "report", "report": report_to_json(&node, &report) }),
         Err(problem) => json!({ "event": "error", "problem": problem.to_json() }),
     };
-    if lines.send(ndjson_line(&last)).await.is_err() {
+    if line_sender.send(ndjson_line(&last)).await.is_err() {
         tracing::debug!("client disconnected before the dry run report was sent");
     }
 }
@@ -264,15 +268,15 @@ fn costs_to_json(costs: &ModuleCostSamples) -> Value {
 
 /// Converts a sample value for the report. Complete JSON is inlined; truncated or other values are
 /// base64-encoded.
-fn encoded(value: &ValuePreview, content_type: &str) -> Map<String, Value> {
+fn value_preview_to_json(value: &ValuePreview, content_type: &str) -> Map<String, Value> {
     let is_truncated = (value.bytes.len() as u64) < value.size_bytes;
-    let (encoded, is_base64) = if is_truncated {
+    let (json_value, is_base64) = if is_truncated {
         (json!(STANDARD.encode(&value.bytes)), true)
     } else {
         explain::value_as_json(&value.bytes, content_type)
     };
     let mut document = Map::new();
-    document.insert("value".into(), encoded);
+    document.insert("value".into(), json_value);
     document.insert("value_base64".into(), json!(is_base64));
     document.insert("size_bytes".into(), json!(value.size_bytes));
     if is_truncated {
@@ -283,16 +287,16 @@ fn encoded(value: &ValuePreview, content_type: &str) -> Map<String, Value> {
 }
 
 fn result_to_json(result: &ReadResultPreview) -> Value {
-    let bare = |outcome: &str| json!({ "outcome": outcome });
+    let outcome_only = |outcome: &str| json!({ "outcome": outcome });
     match result {
         ReadResultPreview::Value { value, content_type } => {
-            let mut document = encoded(value, content_type);
+            let mut document = value_preview_to_json(value, content_type);
             document.insert("outcome".into(), json!("value"));
             Value::Object(document)
         }
-        ReadResultPreview::Deleted => bare("deleted"),
-        ReadResultPreview::Siblings => bare("siblings"),
-        ReadResultPreview::Unresolved => bare("unresolved"),
+        ReadResultPreview::Deleted => outcome_only("deleted"),
+        ReadResultPreview::Siblings => outcome_only("siblings"),
+        ReadResultPreview::Unresolved => outcome_only("unresolved"),
         ReadResultPreview::Failed(reason) => {
             json!({ "outcome": "failed", "reason": reason, "limit": exceeded_limit(reason) })
         }
@@ -301,7 +305,7 @@ fn result_to_json(result: &ReadResultPreview) -> Value {
 
 fn sibling_to_json(names: &explain::NodeNames, sibling: &SiblingPreview) -> Value {
     let mut document = match &sibling.value {
-        Some(value) => encoded(value, &sibling.content_type),
+        Some(value) => value_preview_to_json(value, &sibling.content_type),
         None => Map::from_iter([("value".to_owned(), Value::Null)]),
     };
     document.insert("deleted".into(), json!(sibling.value.is_none()));
@@ -355,7 +359,7 @@ pub(super) fn rejection_with_reports(node: &Node, error: AdminError) -> Problem 
 }
 
 /// Returns caveats about the dry run's coverage, for the operator.
-fn notes(report: &DryRunReport) -> Vec<String> {
+fn coverage_notes(report: &DryRunReport) -> Vec<String> {
     let mut notes = Vec::new();
     if report.is_sample {
         let note = match report.stop_reason {
@@ -364,8 +368,8 @@ fn notes(report: &DryRunReport) -> Vec<String> {
         };
         return vec![note.to_owned()];
     }
-    let eager = |module: &ModuleInfo| module.merges_eagerly();
-    if report.table.module.as_ref().is_some_and(eager) {
+    let merges_eagerly = |module: &ModuleInfo| module.merges_eagerly();
+    if report.table.module.as_ref().is_some_and(merges_eagerly) {
         notes.push(
             "the table merges siblings eagerly, so few are stored at any time; earlier merges \
              are not tested again"
@@ -392,7 +396,7 @@ fn notes(report: &DryRunReport) -> Vec<String> {
     notes
 }
 
-/// Describes the table's current module. Returns `None` if it has none.
+/// Describes the table's current WASM module as JSON. Returns `None` if the table has no module.
 fn current_module_to_json(table: &Table) -> Option<Value> {
     let module = table.module.as_ref()?;
     Some(json!({
@@ -417,9 +421,9 @@ fn candidate_to_json(report: &DryRunReport) -> Option<Value> {
     }))
 }
 
-/// Lists the candidate's failure reasons with their counts.
-fn failures_to_json(tally: &DryRunResults) -> Vec<Value> {
-    let failures = tally.failures.iter().map(|(reason, failures)| {
+/// Lists the reasons for which the candidate module failed, with the number of failures per reason.
+fn failures_to_json(results: &DryRunResults) -> Vec<Value> {
+    let failures = results.failures.iter().map(|(reason, failures)| {
         json!({
             "reason": reason,
             "limit": exceeded_limit(reason),
@@ -433,7 +437,7 @@ fn failures_to_json(tally: &DryRunResults) -> Vec<Value> {
 /// Converts a dry run report to JSON.
 fn report_to_json(node: &Node, report: &DryRunReport) -> Value {
     let names = explain::NodeNames::from_cluster(node);
-    let tally = &report.results;
+    let results = &report.results;
     let table = &*report.table.name;
     let replicas: Vec<Value> = report
         .replicas
@@ -443,10 +447,10 @@ fn report_to_json(node: &Node, report: &DryRunReport) -> Value {
         })
         .collect();
     let examples = |verdict: ComparisonOutcome| -> Vec<Value> {
-        let matching = tally.examples.iter().filter(|entry| entry.outcome == verdict);
-        matching.map(|entry| example_to_json(table, &names, entry)).collect()
+        let matching_examples = results.examples.iter().filter(|entry| entry.outcome == verdict);
+        matching_examples.map(|entry| example_to_json(table, &names, entry)).collect()
     };
-    let debug_output = tally.module_output.iter().map(|(key, debug_output)| {
+    let debug_output = results.module_output.iter().map(|(key, debug_output)| {
         let mut document = item_key_to_json(table, key);
         document.insert("text".into(), json!(debug_output));
         Value::Object(document)
@@ -470,19 +474,19 @@ fn report_to_json(node: &Node, report: &DryRunReport) -> Value {
         },
         "replicas": replicas,
         "items": report.items_scanned,
-        "sibling_sets": tally.sibling_sets,
-        "states": tally.single_states,
-        "deleted": tally.deleted,
-        "same": tally.same,
-        "different": tally.different,
-        "newly_folded": tally.newly_merged,
-        "failed": tally.failed,
-        "unresolved": tally.unresolved,
-        "unreadable": tally.unreadable,
-        "lost": tally.regressions,
-        "present_failed": tally.current_failed,
-        "failures": failures_to_json(tally),
-        "costs": { "present": costs_to_json(&tally.current_costs), "candidate": costs_to_json(&tally.candidate_costs) },
+        "sibling_sets": results.conflicting_items,
+        "states": results.single_sibling_items,
+        "deleted": results.deleted,
+        "same": results.same,
+        "different": results.different,
+        "newly_folded": results.newly_merged,
+        "failed": results.failed,
+        "unresolved": results.unresolved,
+        "unreadable": results.unreadable,
+        "lost": results.regressions,
+        "present_failed": results.current_failed,
+        "failures": failures_to_json(results),
+        "costs": { "present": costs_to_json(&results.current_costs), "candidate": costs_to_json(&results.candidate_costs) },
         "elapsed_ms": report.elapsed_ms,
         "examples_at_most": DEFAULT_EXAMPLE_COUNT,
         "differences": examples(ComparisonOutcome::Different),
@@ -490,6 +494,6 @@ fn report_to_json(node: &Node, report: &DryRunReport) -> Value {
         "unresolved_examples": examples(ComparisonOutcome::Unresolved),
         "unreadable_examples": examples(ComparisonOutcome::Unreadable),
         "printed": debug_output,
-        "notes": notes(report),
+        "notes": coverage_notes(report),
     })
 }

@@ -14,9 +14,9 @@ use crate::limiter::ConcurrencyLimiter;
 use crate::problem::{ErrorCode, Problem};
 use crate::{Api, ApiRequest, Body};
 
-/// Handles DynamoDB API requests, including error responses. A
-/// [`SettingType`](kinfold_node::metrics::EndpointKind) in the response's extensions sets the metrics
-/// label.
+/// Handles DynamoDB API requests, including error responses. An
+/// [`EndpointKind`](kinfold_node::metrics::EndpointKind) in the response's extensions sets the
+/// metrics label.
 pub type DynamoDbHandler = Arc<
     dyn for<'a> Fn(&'a ConcurrencyLimiter, &'a mut ApiRequest<'_>) -> DynamoDbFuture<'a>
         + Send
@@ -51,8 +51,10 @@ fn handle<'a>(
     request: &'a mut ApiRequest<'_>,
 ) -> HandlerFuture<'a> {
     buffered(async move {
-        let missing = || Problem::new(ErrorCode::NoSuchPath, "this node lacks the DynamoDB API");
-        let response = api.dynamodb.as_ref().ok_or_else(missing)?(&api.limiter, request).await;
+        let no_handler_error =
+            || Problem::new(ErrorCode::NoSuchPath, "this node lacks the DynamoDB API");
+        let response =
+            api.dynamodb.as_ref().ok_or_else(no_handler_error)?(&api.limiter, request).await;
         Ok(track_response_bytes(&api.limiter, response, MemoryReservation::default()).await)
     })
 }

@@ -44,11 +44,13 @@ pub enum EndpointCategory {
 
 /// The handler to which an endpoint's requests are dispatched.
 pub enum Handler {
-    /// `Api::dispatch_item`. Item requests are the hot path, so they avoid a boxed future.
+    /// Dispatches to `Api::dispatch_item`. Single-item requests are the hot path, so they avoid a
+    /// boxed future.
     Item,
     /// The peer transport, which takes over the connection.
     Peer,
-    /// A handler function. It receives the path segments from the first parameter to the last.
+    /// A handler function, called with the URL path segments from the route's first `{parameter}`
+    /// through its last.
     Function(for<'a> fn(&'a Api, &'a [&'a str], &'a mut ApiRequest<'_>) -> HandlerFuture<'a>),
 }
 
@@ -72,8 +74,8 @@ impl Endpoint {
     /// `items`.
     pub fn find(path: &str) -> Option<(&'static Self, PathSegments<'_>)> {
         let segments = path::segments(path);
-        // The item handler parses the rest of the path, because its meaning depends on whether the
-        // table has sort keys.
+        // Match any item path and leave its remaining segments to the item handler: their meaning
+        // depends on whether the table has sort keys.
         if let ["v1", "tables", _, "items", _, ..] = *segments {
             return Some((Self::ITEM, segments.slice(2..segments.len())));
         }

@@ -21,7 +21,8 @@ pub struct EntityTag([u8; 2 + 2 * 16]);
 impl EntityTag {
     /// Computes the ETag of a stored or merged value.
     pub fn for_value(table: &Table, value: &ValueResponse) -> Self {
-        // A data type's view depends on its module even without a merge, so include the digest.
+        // Include the module's digest in the ETag if the module merged the value, or if the table
+        // has a data type, whose module renders every value.
         let module_digest = match &value.merged_by {
             Some((_, digest)) => Some(*digest),
             None => {
@@ -56,14 +57,14 @@ impl EntityTag {
         (etag.as_str().as_bytes()[1..33] == *unquoted.unwrap_or(text)).then_some(version)
     }
 
-    fn new(state: &[u8; 16], module_digest: Option<Digest>, media_type: &str) -> Self {
+    fn new(state_hash: &[u8; 16], module_digest: Option<Digest>, media_type: &str) -> Self {
         let mut hash = Sha256::new();
-        hash.update(state);
+        hash.update(state_hash);
         hash.update(module_digest.map_or([0; 32], |digest| digest.0));
         hash.update(media_type.as_bytes());
-        let mut truncated = [0; 16];
-        truncated.copy_from_slice(&hash.finalize()[..16]);
-        Self::from_bytes(&truncated)
+        let mut truncated_hash = [0; 16];
+        truncated_hash.copy_from_slice(&hash.finalize()[..16]);
+        Self::from_bytes(&truncated_hash)
     }
 
     fn from_bytes(bytes: &[u8; 16]) -> Self {
@@ -88,8 +89,8 @@ impl EntityTag {
 
     /// Returns true if `If-None-Match` matches this ETag (RFC 9110, section 13.1.2). Uses weak
     /// comparison, because a cache may have weakened the ETag.
-    pub fn matches_if_none_match(&self, request: &HeaderMap) -> bool {
-        request
+    pub fn matches_if_none_match(&self, request_headers: &HeaderMap) -> bool {
+        request_headers
             .get_all(IF_NONE_MATCH)
             .iter()
             .flat_map(|value| value.as_bytes().split(|byte| *byte == b','))

@@ -28,7 +28,7 @@ pub fn parse(text: &str, now_us: u64) -> Result<u64, Problem> {
     if text.eq_ignore_ascii_case("never") {
         return Ok(NEVER_EXPIRES_US);
     }
-    let invalid = |reason: &str| {
+    let expiry_error = |reason: &str| {
         Problem::bad_request(format_args!(
             "expires is {:?}, {reason}; write a duration with its unit, like 30d or 15min, a \
              time like 2027-01-31T12:00:00Z, or never",
@@ -38,12 +38,12 @@ pub fn parse(text: &str, now_us: u64) -> Result<u64, Problem> {
     let expires_at_us = match expiry::parse_duration_ms(text) {
         Some(duration_ms) => now_us.saturating_add(duration_ms.saturating_mul(1_000)),
         None => parse_timestamp(text)
-            .ok_or_else(|| invalid("which is neither a duration nor a time"))?,
+            .ok_or_else(|| expiry_error("which is neither a duration nor a time"))?,
     };
     match expires_at_us.checked_sub(now_us) {
-        None | Some(0) => Err(invalid("which is in the past")),
+        None | Some(0) => Err(expiry_error("which is in the past")),
         Some(ttl_us) if ttl_us / 1_000 > MAX_TTL_MS => {
-            Err(invalid("more than a hundred years ahead"))
+            Err(expiry_error("more than a hundred years ahead"))
         }
         Some(_) => Ok(expires_at_us),
     }
@@ -52,7 +52,7 @@ pub fn parse(text: &str, now_us: u64) -> Result<u64, Problem> {
 /// Parses an RFC 3339 timestamp into Unix microseconds, assuming UTC if it has no offset. Returns
 /// `None` if it is invalid.
 pub fn parse_timestamp(text: &str) -> Option<u64> {
-    // An unescaped `+` in the UTC offset is decoded as a space in a query string.
+    // Restore the `+` of the UTC offset: an unescaped `+` in a query string is decoded as a space.
     let text = match text.rsplit_once(' ') {
         Some((time, offset)) if time.contains('T') => Cow::Owned(format!("{time}+{offset}")),
         _ => Cow::Borrowed(text),
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     const DAY_US: u64 = 86_400_000_000;
-    /// 2026-12-20T00:00:00Z
+    /// The current time in these tests: 2026-12-20T00:00:00Z.
     const NOW_US: u64 = 1_797_724_800_000_000;
 
     #[test]
@@ -132,8 +132,8 @@ mod tests {
             "200y",
             "99999999999999999999d",
         ] {
-            let invalid = parse(text, NOW_US).expect_err(text);
-            assert!(format!("{invalid:?}").contains("30d"), "{text}: {invalid:?}");
+            let expiry_error = parse(text, NOW_US).expect_err(text);
+            assert!(format!("{expiry_error:?}").contains("30d"), "{text}: {expiry_error:?}");
         }
     }
 }

@@ -50,8 +50,8 @@ impl NodeNames {
 /// Returns a value as inline JSON if it has a JSON content type and parses, and otherwise as
 /// base64. The flag is true for base64.
 pub fn value_as_json(bytes: &[u8], content_type: &str) -> (Value, bool) {
-    let essence = content_type.split(';').next().unwrap_or_default().trim();
-    let parsed = (essence.eq_ignore_ascii_case("application/json"))
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    let parsed = (media_type.eq_ignore_ascii_case("application/json"))
         .then(|| serde_json::from_slice(bytes).ok())
         .flatten();
     match parsed {
@@ -92,7 +92,7 @@ fn plain_get_status(response: &NodeResponse) -> (u16, Option<String>, Option<Str
 
 /// Returns the `outcome` label that classifies a read's result.
 fn outcome(explanation: &Explanation) -> &'static str {
-    let outcome = explanation.merge.map(|fold| fold.outcome);
+    let outcome = explanation.merge.map(|merge| merge.outcome);
     match (&explanation.response, outcome) {
         (NodeResponse::Rejected(_), _) => "refused",
         (NodeResponse::Absent { .. }, Some(_)) => "deleted",
@@ -115,9 +115,11 @@ fn summarize(explanation: &Explanation, reason: Option<&str>, names: &NodeNames)
     let has_responded = |replica: &&ReplicaReport| {
         matches!(replica.observation, ReplicaObservation::Empty | ReplicaObservation::State { .. })
     };
-    let responded = explanation.replicas.iter().filter(has_responded).count();
-    let replica_summary =
-        format!("{responded} of the {} queried", plural(explanation.replicas.len(), "replica"));
+    let responded_count = explanation.replicas.iter().filter(has_responded).count();
+    let replica_summary = format!(
+        "{responded_count} of the {} queried",
+        plural(explanation.replicas.len(), "replica")
+    );
     let mut writer_nodes: Vec<String> =
         explanation.set.siblings().map(|(dot, _)| names.name_of(dot.actor.node)).collect();
     writer_nodes.sort();
@@ -131,8 +133,8 @@ fn summarize(explanation: &Explanation, reason: Option<&str>, names: &NodeNames)
         Some((name, digest)) => format!("{name}@{}", &digest.to_string()[..19]),
         None => "no module".to_owned(),
     };
-    let cost = explanation.merge.map_or_else(String::new, |fold| {
-        format!(" with {} fuel in {} µs", fold.cost.fuel, fold.cost.time_us)
+    let cost = explanation.merge.map_or_else(String::new, |merge| {
+        format!(" with {} fuel in {} µs", merge.cost.fuel, merge.cost.time_us)
     });
     let reason_suffix = reason.map_or_else(String::new, |reason| format!(": {reason}"));
     match outcome(explanation) {
@@ -245,9 +247,10 @@ pub fn explanation_response(
         NodeResponse::Value(value) => {
             let (json_value, is_base64) = value_as_json(&value.value, &value.content_type);
             // Embed the raw JSON, so that numbers keep their exact digits.
-            let exact = std::str::from_utf8(&value.value).ok().filter(|_| !is_base64);
-            let exact = exact.and_then(|text| RawValue::from_string(text.trim().to_owned()).ok());
-            let json_value = exact.or_else(|| to_raw_value(&json_value).ok());
+            let raw_json = std::str::from_utf8(&value.value).ok().filter(|_| !is_base64);
+            let raw_json =
+                raw_json.and_then(|text| RawValue::from_string(text.trim().to_owned()).ok());
+            let json_value = raw_json.or_else(|| to_raw_value(&json_value).ok());
             (json_value, is_base64, Some(value.content_type.clone()))
         }
         _ => (None, false, None),
@@ -285,10 +288,10 @@ pub fn explanation_response(
         "reconciler": reconciler,
         "reason": reason,
         "limit": reason.as_deref().and_then(exceeded_limit),
-        "fuel": explanation.merge.map(|fold| fold.cost.fuel),
-        "time_us": explanation.merge.map(|fold| fold.cost.time_us),
+        "fuel": explanation.merge.map(|merge| merge.cost.fuel),
+        "time_us": explanation.merge.map(|merge| merge.cost.time_us),
     });
-    crate::json(StatusCode::OK, &ExplanationBody { value, document })
+    crate::json_response(StatusCode::OK, &ExplanationBody { value, document })
 }
 
 /// The body of an explain response, which embeds the value's original JSON text.

@@ -32,8 +32,8 @@ pub const MAX_CONTENT_TYPE_BYTES: usize = 256;
 /// some clients limit all headers to 8 KiB.
 const MAX_HEADER_VALUE_BYTES: usize = 1024;
 
-/// A bit set of the uncommon headers present in a request. One pass over the headers is faster than
-/// a lookup for each absent one.
+/// A bit set that records which uncommon headers a request has. Scanning the headers once is faster
+/// than looking up each of these usually absent headers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HeaderFlags(u16);
 
@@ -116,14 +116,14 @@ pub fn sanitized_value(text: &str) -> HeaderValue {
     HeaderValue::from_str(sanitized.trim()).unwrap_or(HeaderValue::from_static("?"))
 }
 
-/// Converts a stored content type to a header value. Falls back to `application/octet-stream` if it
-/// is empty or invalid, as a module's may be.
-pub fn content_type(stored: &str) -> HeaderValue {
-    match stored {
+/// Converts a stored content type to a header value. Falls back to `application/octet-stream` if
+/// the content type is empty or invalid, which can happen when a WASM module supplied it.
+pub fn content_type(stored_type: &str) -> HeaderValue {
+    match stored_type {
         // Fast path: the most common types need no validation or copy.
         JSON => const { HeaderValue::from_static(JSON) },
         OCTET_STREAM => const { HeaderValue::from_static(OCTET_STREAM) },
-        _ => match HeaderValue::from_str(stored) {
+        _ => match HeaderValue::from_str(stored_type) {
             Ok(value) if !value.is_empty() => value,
             _ => const { HeaderValue::from_static(OCTET_STREAM) },
         },
@@ -131,10 +131,10 @@ pub fn content_type(stored: &str) -> HeaderValue {
 }
 
 /// Returns a stored content type for a JSON response, with the same fallback as [`content_type`].
-pub fn content_type_text(stored: &str) -> &str {
-    match stored {
+pub fn content_type_text(stored_type: &str) -> &str {
+    match stored_type {
         "" => OCTET_STREAM,
-        _ if stored.bytes().all(|byte| matches!(byte, b' '..=b'~')) => stored,
+        _ if stored_type.bytes().all(|byte| matches!(byte, b' '..=b'~')) => stored_type,
         _ => OCTET_STREAM,
     }
 }
@@ -155,18 +155,18 @@ pub const TYPICAL_HEADER_COUNT: usize = 12;
 
 /// Sets the `ETag` header and makes the response cacheable with revalidation. Responses without an
 /// ETag are not cacheable.
-pub fn etag(headers: &mut HeaderMap, etag: HeaderValue) {
+pub fn set_etag(headers: &mut HeaderMap, etag: HeaderValue) {
     headers.insert(ETAG, etag);
     headers.insert(CACHE_CONTROL, NO_CACHE);
 }
 
 /// Sets a stored value's `Content-Type`, plus a sandboxing Content Security Policy if a browser
 /// might render that type as a page.
-pub fn set_sandboxed_content_type(headers: &mut HeaderMap, stored: &str) {
-    if !matches!(stored, JSON | OCTET_STREAM | "") {
+pub fn set_sandboxed_content_type(headers: &mut HeaderMap, stored_type: &str) {
+    if !matches!(stored_type, JSON | OCTET_STREAM | "") {
         headers.insert(CONTENT_SECURITY_POLICY, SANDBOX_CSP);
     }
-    headers.insert(CONTENT_TYPE, content_type(stored));
+    headers.insert(CONTENT_TYPE, content_type(stored_type));
 }
 
 /// Formats a sibling count as a header value.
@@ -200,17 +200,20 @@ pub fn request_content_type(headers: &HeaderMap) -> Result<Option<&str>, Problem
 /// validated anyway.
 pub fn require_content_type(headers: &HeaderMap, expected: &[&str]) -> Result<(), Problem> {
     const GENERIC_MEDIA_TYPES: [&str; 2] = [OCTET_STREAM, "application/x-www-form-urlencoded"];
-    let Some(declared) = request_content_type(headers)? else {
+    let Some(declared_type) = request_content_type(headers)? else {
         return Ok(());
     };
-    let essence = declared.split(';').next().unwrap_or_default().trim();
-    let accepted = expected.iter().chain(&GENERIC_MEDIA_TYPES);
-    if accepted.into_iter().any(|media_type| media_type.eq_ignore_ascii_case(essence)) {
+    let type_without_params = declared_type.split(';').next().unwrap_or_default().trim();
+    let accepted_types = expected.iter().chain(&GENERIC_MEDIA_TYPES);
+    if accepted_types
+        .into_iter()
+        .any(|media_type| media_type.eq_ignore_ascii_case(type_without_params))
+    {
         return Ok(());
     }
     Err(Problem::new(
         ErrorCode::UnsupportedMediaType,
-        format_args!("Content-Type is {essence:?}; send {}", expected.join(" or ")),
+        format_args!("Content-Type is {type_without_params:?}; send {}", expected.join(" or ")),
     ))
 }
 
@@ -233,7 +236,7 @@ mod tests {
 
     #[test]
     fn each_tracked_header_sets_its_flag() {
-        let tracked = [
+        let tracked_headers = [
             (EXPECT, HeaderFlags::EXPECTATION),
             (IF_MATCH, HeaderFlags::PRECONDITION),
             (IF_NONE_MATCH, HeaderFlags::PRECONDITION),
@@ -249,17 +252,19 @@ mod tests {
             (HeaderName::from_static("kinfold-contxt"), HeaderFlags::UNKNOWN),
         ];
         let mut all = HeaderMap::new();
-        for (name, flags) in &tracked {
+        for (name, flags) in &tracked_headers {
             let value = HeaderValue::from_static("x");
             let single_header = HeaderMap::from_iter([(name.clone(), value.clone())]);
             assert_eq!(HeaderFlags::from_headers(&single_header), *flags, "{name}");
             all.insert(name, value);
         }
-        assert!(tracked.iter().all(|(_, flags)| HeaderFlags::from_headers(&all).has(*flags)));
+        assert!(
+            tracked_headers.iter().all(|(_, flags)| HeaderFlags::from_headers(&all).has(*flags))
+        );
         all.clear();
         all.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
         all.insert(SIBLINGS, HeaderValue::from_static("1"));
         assert_eq!(HeaderFlags::from_headers(&all), HeaderFlags(0));
-        assert!(tracked.iter().all(|(_, flags)| !HeaderFlags(0).has(*flags)));
+        assert!(tracked_headers.iter().all(|(_, flags)| !HeaderFlags(0).has(*flags)));
     }
 }

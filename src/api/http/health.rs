@@ -90,7 +90,8 @@ fn readiness(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
         ));
     }
     node.load_balancer_readiness().map_err(|reason| {
-        // The reason may reveal internal addresses, so it requires the `observe` permission.
+        // Show why the node is not ready only to callers with the `observe` permission: the reason
+        // may reveal internal addresses.
         if request.caller.is_allowed(Action::Observe, Scope::Cluster) {
             Problem::new(ErrorCode::NotReady, reason)
         } else {
@@ -142,8 +143,8 @@ impl Endpoint {
 fn metrics(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     reject_query_params(request)?;
     let text = node.metrics_text();
-    let offered = [OPENMETRICS_MEDIA_TYPE, PROMETHEUS_MEDIA_TYPE];
-    Ok(match accept::best_match(&request.parts.headers, &offered) {
+    let offered_types = [OPENMETRICS_MEDIA_TYPE, PROMETHEUS_MEDIA_TYPE];
+    Ok(match accept::best_match(&request.parts.headers, &offered_types) {
         Some(PROMETHEUS_MEDIA_TYPE) => {
             ok_response(PROMETHEUS_MEDIA_TYPE, legacy_format::from_open_metrics(&text))
         }

@@ -19,14 +19,15 @@ use crate::large_items::MemoryReservation;
 use crate::problem::{ErrorCode, Problem};
 use crate::{Api, ApiRequest, ApiResult, Body, items};
 
-/// Maximum request body size, enough for one position per partition of the largest ring.
+/// Maximum request body size, enough for one history position per partition at the maximum
+/// partition count.
 const MAX_BODY_BYTES: u64 = 2 << 20;
 
-/// A position in a table's history that covers every write visible to any reader before the
-/// request.
+/// A position in a table's change history that includes every write that was visible before the
+/// watermark was requested.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct HistoryWatermark {
-    /// The key prefix that identifies this history.
+    /// The storage key prefix under which the table's history records are stored.
     pub key_prefix: KeyPrefix,
     /// The end of the history in each Raft group.
     pub end_positions: Vec<Version>,

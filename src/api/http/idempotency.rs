@@ -14,17 +14,17 @@ use crate::problem::Problem;
 /// Maximum length of an idempotency key, several times that of a UUID.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 
-/// Builds a write's idempotency record, or returns `None` if it has no key. `fingerprint_parts`
-/// must be identical on every retry.
+/// Builds a write's idempotency record, or returns `None` if the request has no idempotency key.
+/// `fingerprint_parts` must be identical on every retry.
 pub fn record_from_headers(
     header_flags: HeaderFlags,
     headers: &HeaderMap,
-    item: &ItemKey,
+    item_key: &ItemKey,
     fingerprint_parts: &[&[u8]],
     expires: Option<&str>,
 ) -> Result<Option<IdempotencyRecord>, Problem> {
     let key = key_from_headers(header_flags, headers)?;
-    Ok(key.map(|key| build_record(key, item, fingerprint_parts, expires)))
+    Ok(key.map(|key| build_record(key, item_key, fingerprint_parts, expires)))
 }
 
 /// Returns the unquoted `Idempotency-Key` header, or `None` if it is absent.
@@ -39,14 +39,14 @@ pub fn key_from_headers(
     value.map(|value| parse_key(value.as_bytes())).transpose()
 }
 
-/// Builds an idempotency record from a key supplied in a request body.
+/// Builds an idempotency record from an idempotency key supplied in a request body.
 pub fn record_from_key(
     key: &[u8],
-    item: &ItemKey,
+    item_key: &ItemKey,
     fingerprint_parts: &[&[u8]],
     expires: Option<&str>,
 ) -> Result<IdempotencyRecord, Problem> {
-    Ok(build_record(parse_key(key)?, item, fingerprint_parts, expires))
+    Ok(build_record(parse_key(key)?, item_key, fingerprint_parts, expires))
 }
 
 /// Strips optional quotes from an idempotency key and validates its length.
@@ -65,13 +65,13 @@ pub fn parse_key(key: &[u8]) -> Result<&[u8], Problem> {
 
 fn build_record(
     key: &[u8],
-    item: &ItemKey,
+    item_key: &ItemKey,
     fingerprint_parts: &[&[u8]],
     expires: Option<&str>,
 ) -> IdempotencyRecord {
     let expires = expires.map(str::as_bytes);
     let fingerprint_parts: Vec<&[u8]> = fingerprint_parts.iter().copied().chain(expires).collect();
-    IdempotencyRecord::new(item, key, &fingerprint_parts)
+    IdempotencyRecord::new(item_key, key, &fingerprint_parts)
 }
 
 #[cfg(test)]
@@ -89,11 +89,11 @@ mod tests {
         for value in values {
             headers.append(headers::IDEMPOTENCY_KEY, HeaderValue::from_static(value));
         }
-        let item = ItemKey::new(TableId(1), b"a", None);
+        let item_key = ItemKey::new(TableId(1), b"a", None);
         record_from_headers(
             HeaderFlags::from_headers(&headers),
             &headers,
-            &item,
+            &item_key,
             &[body.as_bytes()],
             None,
         )

@@ -1,6 +1,6 @@
 //! `GET /v1/tables/{table}/indexes/{index}/{value}`: secondary index queries.
 //!
-//! This module parses the query. Pagination and streaming are shared with [scans](crate::lists).
+//! This module parses the query. Pagination and streaming are shared with [scans](crate::scans).
 
 use std::sync::Arc;
 
@@ -80,7 +80,8 @@ impl Endpoint {
   }
 }"#,
             ),
-            // The value may be omitted for a local (per partition key) index on a single field.
+            // Route without the `{value}` segment, which a local (per partition key) index on a
+            // single field does not need.
             ("/v1/tables/{table}/indexes/{index}", ""),
         ],
     };

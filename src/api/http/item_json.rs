@@ -45,7 +45,8 @@ fn is_safe_to_embed(json: &str) -> bool {
             b'"' => in_string = !in_string,
             b'\\' => {
                 offset += 1;
-                // Surrogate escapes are rare, so a full parse to validate them is affordable.
+                // On a possible UTF-16 surrogate escape, parse the whole value to detect unpaired
+                // surrogates. Such escapes are rare, so the cost is acceptable.
                 if let Some([b'u', b'd' | b'D', b'8'..=b'f', ..]) = bytes.get(offset..)
                     && serde_json::from_str::<serde_json::Value>(json).is_err()
                 {
@@ -100,7 +101,7 @@ fn inline_or_base64<'a>(
     (value, base64)
 }
 
-/// Returns a key as a string if it is valid UTF-8, and otherwise as base64.
+/// Returns a partition key or sort key as a string if it is valid UTF-8, and otherwise as base64.
 fn key_as_text_or_base64(key: Vec<u8>) -> (Option<String>, Option<String>) {
     match String::from_utf8(key) {
         Ok(text) => (Some(text), None),
@@ -173,8 +174,8 @@ pub struct ItemJson<'a> {
     content_type: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     conflict: Option<Vec<SiblingJson<'a>>>,
-    /// Change feed only: whether the item was deleted. `expired` is also set if its TTL caused
-    /// that.
+    /// Change feed only: whether the item was deleted. If TTL expiry caused the deletion, `expired`
+    /// is also set.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     deleted: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -297,7 +298,8 @@ impl<'a> ItemJson<'a> {
             item_json.deleted = true;
             item_json.expired = item.expired;
             let context = if table.definition.is_strict() {
-                // This context makes the next write conditional on the item being absent.
+                // Give the client a context token that makes its next write conditional on the item
+                // being absent.
                 Some(conversions::version_to_context(None))
             } else {
                 context.clone()
@@ -305,7 +307,7 @@ impl<'a> ItemJson<'a> {
             item_json.context =
                 context.as_ref().map(|context| context_token::encode_for_read(&item.key, context));
             if context.is_none() {
-                // Without a tombstone, the deletion time is unknown.
+                // Omit `written_at`: without a tombstone, the deletion time is unknown.
                 item_json.written_at = None;
             }
         }
@@ -421,12 +423,13 @@ pub fn parse_value(
     base64: Option<&str>,
     content_type: Option<&str>,
 ) -> Result<(Bytes, String), FieldError> {
-    let content_type = content_type.map(str::trim).filter(|declared| !declared.is_empty());
-    if let Some(declared) = content_type {
-        if declared.len() > MAX_CONTENT_TYPE_BYTES {
+    let content_type =
+        content_type.map(str::trim).filter(|declared_type| !declared_type.is_empty());
+    if let Some(declared_type) = content_type {
+        if declared_type.len() > MAX_CONTENT_TYPE_BYTES {
             return Err(FieldError::ContentTypeTooLong);
         }
-        if !declared.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+        if !declared_type.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
             return Err(FieldError::ContentTypeNotAscii);
         }
     }
@@ -446,8 +449,9 @@ pub fn parse_value(
         }
         (Some(json), None) => {
             let text: Result<String, _> = serde_json::from_str(json.get());
-            let declared = content_type.unwrap_or_default();
-            text.map_err(|_| FieldError::ValueNotString { declared: declared.to_owned() })?.into()
+            let declared_type = content_type.unwrap_or_default();
+            text.map_err(|_| FieldError::ValueNotString { declared: declared_type.to_owned() })?
+                .into()
         }
     };
     Ok((bytes, content_type.unwrap_or(JSON).to_owned()))
@@ -491,7 +495,8 @@ mod tests {
             let item_json = encode_value(&bytes, content_type);
             let parsed: serde_json::Value = match serde_json::from_slice(&item_json) {
                 Ok(parsed) => parsed,
-                // Numbers are embedded verbatim, so one may exceed this parser's range.
+                // Tolerate only out-of-range errors: numbers are embedded verbatim, so a number may
+                // exceed the test parser's range.
                 Err(error) => {
                     prop_assert!(error.to_string().contains("number out of range"), "{error}");
                     return Ok(());
@@ -535,14 +540,14 @@ mod tests {
 
     #[test]
     fn deeply_nested_or_invalid_json_is_base64_encoded() {
-        let deep = |levels: usize| ["[".repeat(levels), "]".repeat(levels)].concat();
+        let nested_arrays = |levels: usize| ["[".repeat(levels), "]".repeat(levels)].concat();
         let is_base64 = |value: &str| {
             let item_json: serde_json::Value =
                 serde_json::from_slice(&encode_value(value.as_bytes(), JSON)).unwrap();
             item_json.get("value_base64").is_some()
         };
-        assert!(!is_base64(&deep(MAX_JSON_DEPTH)));
-        assert!(is_base64(&deep(MAX_JSON_DEPTH + 1)));
+        assert!(!is_base64(&nested_arrays(MAX_JSON_DEPTH)));
+        assert!(is_base64(&nested_arrays(MAX_JSON_DEPTH + 1)));
         assert!(is_base64("\"\\ud800\""));
         assert!(!is_base64("\"\\ud83d\\ude00 [[ \\\\ud800\""));
         assert!(is_base64("{\"a\":1"));

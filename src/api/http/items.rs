@@ -330,7 +330,8 @@ async fn put(
         );
         return Ok(response);
     }
-    // Preconditions were rejected above, so the response cannot be a 304.
+    // Report `Preference-Applied` only if the item is returned. A 304 is impossible here, because
+    // precondition headers were rejected above.
     let preference_applied =
         return_representation && !matches!(result, NodeResponse::Written { .. });
     let mut response =
@@ -362,7 +363,7 @@ async fn delete(
         None,
     )?;
     if client_context.is_none() {
-        // A delete without a causal context first reads the item.
+        // Reserve memory for the item: a delete without a causal context reads the item first.
         target.reserve_memory(node, permit, &mut quorum).await?;
     }
     let item_op = ItemOperation::Delete { client_context };
@@ -398,7 +399,8 @@ async fn apply_operation(
         expires_text,
     )?;
     target.reserve_memory(node, permit, &mut quorum).await?;
-    // Only editable data types use the causal context of an operation.
+    // Parse the operation's causal context only for editable data types (such as text and lists);
+    // other types ignore it.
     let client_context = if target.table.is_editable() {
         context_token::from_headers(header_flags, &parts.headers, &target.key)?
     } else {
@@ -481,7 +483,8 @@ fn to_http_response(
             Ok(response)
         }
         NodeResponse::Rejected(rejection) => Err(rejection.into()),
-        // `get` handles explained reads itself, so just unwrap the result.
+        // Discard the explanation and convert the inner response: `get` has already handled
+        // `explain=true`.
         NodeResponse::Explained(explanation) => {
             to_http_response(target, header_flags, request_headers, explanation.response, access)
         }
@@ -513,13 +516,13 @@ fn value_response(
     }
     let etag = EntityTag::for_value(&target.table, &value);
     let token = context_token::header_for_read(&target.key, &value.context);
-    let unchanged =
+    let is_not_modified =
         header_flags.has(HeaderFlags::PRECONDITION) && etag.matches_if_none_match(request_headers);
     let mut response = Response::new(Body::default());
     let response_headers = response.headers_mut();
     response_headers.reserve(headers::TYPICAL_HEADER_COUNT);
     response_headers.insert(headers::CONTEXT, token);
-    headers::etag(response_headers, etag.to_header_value());
+    headers::set_etag(response_headers, etag.to_header_value());
     response_headers.insert(headers::SIBLINGS, headers::sibling_count(value.siblings as usize));
     if let Some((name, digest)) = &value.merged_by {
         response_headers
@@ -529,7 +532,7 @@ fn value_response(
         response_headers
             .insert(headers::EXPIRES, headers::sanitized_value(&rfc3339(expires_at_us)));
     }
-    if unchanged {
+    if is_not_modified {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
     } else {
         headers::set_sandboxed_content_type(response_headers, &value.content_type);
@@ -569,9 +572,9 @@ fn siblings_response(
     }
     if raw {
         let etag = EntityTag::for_siblings(set, media_type);
-        let unchanged = etag.matches_if_none_match(request_headers);
-        headers::etag(response_headers, etag.to_header_value());
-        if unchanged {
+        let is_not_modified = etag.matches_if_none_match(request_headers);
+        headers::set_etag(response_headers, etag.to_header_value());
+        if is_not_modified {
             *response.status_mut() = StatusCode::NOT_MODIFIED;
             return Ok(response);
         }

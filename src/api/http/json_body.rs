@@ -15,9 +15,9 @@ pub fn as_utf8(body: &[u8]) -> Result<Cow<'_, [u8]>, Problem> {
 
 /// Decodes a body as a string. Fails with 400 if it is not valid UTF-8.
 pub fn as_text(body: &[u8]) -> Result<Cow<'_, str>, Problem> {
-    let not_utf8 = |valid: usize| {
+    let not_utf8 = |valid_prefix_len: usize| {
         Problem::bad_request(format_args!(
-            "the body is not UTF-8 from byte {valid} on; send it as UTF-8, as JSON is"
+            "the body is not UTF-8 from byte {valid_prefix_len} on; send it as UTF-8, as JSON is"
         ))
     };
     match as_utf8(body)? {
@@ -44,8 +44,8 @@ pub async fn read_object(
     }
 }
 
-/// Strips the byte-order mark from a JSON operation. Returns `None` if there is none or the body is
-/// not JSON; the module then gets the original bytes.
+/// Strips the byte-order mark from an operation's JSON body. Returns `None` if the body has no
+/// byte-order mark or is not JSON; the WASM module then gets the original bytes.
 pub fn strip_operation_bom(body: &[u8]) -> Option<Vec<u8>> {
     let text = text::has_bom(body).then(|| text::as_utf8(body).ok())??;
     let is_json = serde_json::from_slice::<IgnoredAny>(&text).is_ok();

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use crate::limiter::MAX_IN_FLIGHT_BYTES;
 use crate::problem::{ErrorCode, Problem};
 
-/// The total sibling size at which a response needs a memory reservation.
+/// A response whose sibling values total at least this many bytes needs a memory reservation.
 const LARGE_ITEM_THRESHOLD_BYTES: u64 = 1 << 20;
 /// The number of bytes that one semaphore permit represents.
 const BYTES_PER_PERMIT: u64 = 1 << 10;
@@ -92,8 +92,8 @@ impl LargeItemBudget {
     }
 }
 
-/// Returns the total size of a response's siblings, or 0 if it is below the large-item threshold.
-/// This is how a node detects a large item that it does not store.
+/// Returns the total size of a response's sibling values, or 0 if the total is below the large-item
+/// threshold. Used to detect large items that are not stored on this node.
 pub fn large_response_size(response: &NodeResponse) -> u64 {
     let NodeResponse::Siblings { set, .. } = response else {
         return 0;
@@ -113,9 +113,9 @@ impl MemoryReservation {
     /// dropped.
     pub fn attach_to(mut self, bytes: Bytes) -> Bytes {
         if let Some(reservation) = &mut self.0 {
-            let spare =
+            let excess_permits =
                 reservation.num_permits().saturating_sub(permits_for(bytes.len() as u64) as usize);
-            drop(reservation.split(spare));
+            drop(reservation.split(excess_permits));
         }
         Bytes::from_owner(ReservedBytes { bytes, _reservation: self })
     }
@@ -135,22 +135,24 @@ mod tests {
     #[tokio::test]
     async fn large_items_wait_for_budget_and_small_items_do_not() {
         let budget = LargeItemBudget::default();
-        let huge = try_reserve(&budget, 1 << 40).await.expect("a single item of any size fits");
+        let huge_reservation =
+            try_reserve(&budget, 1 << 40).await.expect("a single item of any size fits");
         assert!(try_reserve(&budget, 1).await.is_none());
         assert!(try_reserve(&budget, 0).await.is_some_and(|reservation| reservation.is_empty()));
         // The response is smaller than the item, so part of the reservation is released.
-        let response = huge.attach_to(Bytes::from(vec![1; 10 * MIB as usize]));
-        let second = try_reserve(&budget, 21 * MIB).await.expect("fits in the remaining budget");
+        let response = huge_reservation.attach_to(Bytes::from(vec![1; 10 * MIB as usize]));
+        let second_reservation =
+            try_reserve(&budget, 21 * MIB).await.expect("fits in the remaining budget");
         assert!(try_reserve(&budget, 2 * MIB).await.is_none());
-        let part = response.slice(..1);
+        let response_slice = response.slice(..1);
         drop(response);
         assert!(
             try_reserve(&budget, 2 * MIB).await.is_none(),
             "a slice keeps the reservation alive"
         );
-        drop(part);
+        drop(response_slice);
         assert!(try_reserve(&budget, 2 * MIB).await.is_some());
-        drop(second);
+        drop(second_reservation);
         assert_eq!(budget.0.available_permits(), TOTAL_PERMITS as usize);
     }
 

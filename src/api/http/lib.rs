@@ -155,8 +155,8 @@ pub type PeerHandler = Box<
     dyn Fn(Request<Incoming>) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>> + Send + Sync,
 >;
 
-/// Maximum size of the request line and headers. Fits two fully percent-encoded keys of maximum
-/// length and the longest causal context, plus other headers.
+/// Maximum size of the request line and headers. Fits a fully percent-encoded partition key and
+/// sort key of maximum length, the longest causal context, and other headers.
 pub const MAX_REQUEST_HEAD_BYTES: usize = 128 << 10;
 /// Default timeout for reading request headers and for idle keep-alive connections. Idle
 /// connections are cheap, and most load balancers close theirs within a minute.
@@ -180,7 +180,8 @@ const THROTTLED_RESPONSE_DELAY: Duration = Duration::from_millis(100);
 pub struct ApiRequest<'a> {
     /// The request's method, URI and headers.
     pub parts: &'a Parts,
-    /// Flags that indicate which groups of headers are present.
+    /// Bit flags that record which optional request headers are present, so that handlers can skip
+    /// header lookups.
     pub header_flags: HeaderFlags,
     /// The unread request body.
     pub body: RequestBody,
@@ -274,7 +275,8 @@ impl Api {
         &self.metrics
     }
 
-    /// Returns true if clients should move to other nodes.
+    /// Returns true if this node is draining, so that clients should send their requests to other
+    /// nodes.
     pub fn is_draining(&self) -> bool {
         self.node.is_diverting_clients()
     }
@@ -393,11 +395,11 @@ impl Api {
                 let kind = &mut metrics_guard.kind;
                 self.dispatch_item(path_params, &parts, header_flags, body, &caller, kind).await
             }
-            // Box the large future of the other handlers, so that it does not inflate the future of
-            // every item request.
+            // Box the large future of the general request handler, so that its size does not
+            // inflate the future of every item request.
             (None, _) => {
                 let kind = &mut metrics_guard.kind;
-                let reply = self.result(route, &parts, header_flags, body, &caller, kind);
+                let reply = self.dispatch(route, &parts, header_flags, body, &caller, kind);
                 Box::pin(reply.instrument(span.clone())).await
             }
         };
@@ -408,13 +410,13 @@ impl Api {
             // Do not log failed health probes, or peer connections to a non-participating node
             // (logged once elsewhere). Overload rejections are logged in aggregate, once a second.
             let should_log = status.is_server_error() && !has_category(EndpointCategory::Health);
-            // These errors occur in bursts, so their logging is throttled.
-            let is_common = matches!(
+            // Throttle logging of these error codes, because they occur in bursts.
+            let is_bursty_error = matches!(
                 code,
                 "not_ready" | "quorum_unmet" | "index_building" | "InternalServerError"
             );
             let now_ms = || self.clock.now().monotonic_ms;
-            let unlogged = match is_common {
+            let unlogged = match is_bursty_error {
                 true if should_log => self.failure_log_throttle.should_log(now_ms()),
                 _ => Some(0),
             };
@@ -435,15 +437,16 @@ impl Api {
         if code == OVERLOADED_CODE {
             self.log_overload();
         }
-        // The DynamoDB API reports access errors as 400, with the reason attached to the error
-        // code.
+        // Log authentication and authorization failures. The DynamoDB API reports them as status
+        // 400, so recognize those by the reason attached to the error code.
         if status.is_client_error()
             && let Some(problem_code) = response.extensions().get::<ProblemCode>()
             && (access::is_access_error(status) || problem_code.1.is_some())
         {
             caller.log_rejection(&parts, &id, problem_code);
         }
-        // Peer handshakes use additional `Kinfold-*` headers, which must not cause a warning.
+        // Warn about unknown `Kinfold-*` headers, except in peer handshakes, which use additional
+        // ones.
         let is_peer = endpoint.is_some_and(Endpoint::is_peer);
         if header_flags.has(HeaderFlags::UNKNOWN) && !is_peer {
             self.log_unknown_header(&parts);
@@ -452,7 +455,8 @@ impl Api {
         let response_headers = response.headers_mut();
         response_headers.insert(headers::REQUEST_ID, id);
         response_headers.entry(CACHE_CONTROL).or_insert(NO_STORE);
-        // `nosniff` is unnecessary for empty responses and for peers.
+        // Add `X-Content-Type-Options: nosniff`, except to 204 responses and peer handshakes, which
+        // do not need it.
         if status != StatusCode::NO_CONTENT && !is_peer {
             response_headers.insert(X_CONTENT_TYPE_OPTIONS, headers::NO_SNIFFING);
         }
@@ -463,8 +467,8 @@ impl Api {
             cors::add_cors_headers(cors_origin, response_headers);
         }
         if status == StatusCode::TOO_MANY_REQUESTS {
-            // Finish the request's accounting first, so that it does not count as in flight during
-            // the delay.
+            // Record the request's metrics before delaying the 429 response, so that the request
+            // does not count as in flight during the delay.
             drop(metrics_guard);
             Box::pin(tokio::time::sleep(THROTTLED_RESPONSE_DELAY)).await;
         }
@@ -493,13 +497,13 @@ impl Api {
             let early_response = Some(Box::new(cors::preflight_response()));
             return AccessDecision { cors_origin, early_response };
         }
-        let allowed = match route {
+        let authorization_result = match route {
             Some((endpoint, path_params)) => {
                 endpoint.permission.check(caller, &parts.method, path_params)
             }
             None => caller.require_authenticated(),
         };
-        AccessDecision { cors_origin, early_response: allowed.err().and_then(reject) }
+        AccessDecision { cors_origin, early_response: authorization_result.err().and_then(reject) }
     }
 
     /// Handles a request on a connection that exceeds the connection limit. Peers and health checks
@@ -572,7 +576,7 @@ impl Api {
 }
 
 /// Builds a response with a JSON body.
-fn json(status: StatusCode, document: &impl serde::Serialize) -> Response<Body> {
+fn json_response(status: StatusCode, document: &impl serde::Serialize) -> Response<Body> {
     let text = serde_json::to_string(document);
     let mut text = text.expect("all map keys are strings");
     text.push('\n');

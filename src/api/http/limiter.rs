@@ -36,11 +36,12 @@ use tokio::time::timeout;
 use crate::large_items::{LargeItemBudget, MemoryReservation};
 use crate::problem::{ErrorCode, Problem};
 
-/// Maximum concurrent item requests per core. A core serves a few thousand per second, so this is
-/// under 100 ms of work, and enough to fill a group commit during the previous fsync.
+/// Maximum concurrent item requests per CPU core. A core serves a few thousand requests per second,
+/// so this is under 100 ms of work, yet enough to fill a group commit during the previous fsync.
 pub const ITEM_REQUESTS_PER_CORE: u64 = 128;
-/// Lower bound on the concurrency limit. Even with few cores, requests spend time waiting for a
-/// slow disk, or for their responses to be sent among thousands of rejections.
+/// Lower bound on the concurrency limit. Even a node with few cores needs this many slots, because
+/// requests hold a slot while waiting for a slow disk or for their response to be sent under
+/// overload.
 pub const MIN_CONCURRENCY_LIMIT: u64 = 256;
 /// Upper bound on the concurrency limit, regardless of the core count.
 pub const MAX_CONCURRENCY_LIMIT: u64 = 1024;
@@ -50,8 +51,8 @@ const MAX_BACKGROUND_REQUESTS: u64 = 32;
 /// Memory limit for in-flight request and response bodies: 4 values of the maximum size, or 64 at
 /// the default size limit.
 pub const MAX_IN_FLIGHT_BYTES: u64 = 64 << 20;
-/// Responses up to this size are not tracked, because they are smaller than the connection's own
-/// buffers.
+/// Responses up to this size do not count against the in-flight byte limit, because they are
+/// smaller than the connection's own buffers.
 const SMALL_RESPONSE_BYTES: u64 = 4 << 10;
 
 /// How long a connection defers reading its next request during overload. A rejection costs a
@@ -67,14 +68,14 @@ pub struct ConcurrencyLimiter {
     max_requests: u64,
     in_flight_requests: AtomicU64,
     in_flight_bytes: Arc<AtomicU64>,
-    rejected: AtomicU64,
+    rejected_count: AtomicU64,
 }
 
 /// The capacity held by an admitted request. It is released on drop, including when the client
 /// disconnects.
 pub struct RequestPermit<'a> {
     limiter: &'a ConcurrencyLimiter,
-    requests: u64,
+    request_slots: u64,
     bytes: u64,
     /// The memory that the request has reserved for a large item.
     pub reservation: MemoryReservation,
@@ -82,7 +83,7 @@ pub struct RequestPermit<'a> {
 
 impl Drop for RequestPermit<'_> {
     fn drop(&mut self) {
-        self.limiter.in_flight_requests.fetch_sub(self.requests, Ordering::Relaxed);
+        self.limiter.in_flight_requests.fetch_sub(self.request_slots, Ordering::Relaxed);
         self.limiter.in_flight_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.limiter.wake_waiter();
     }
@@ -118,7 +119,7 @@ impl ConcurrencyLimiter {
                 .clamp(MIN_CONCURRENCY_LIMIT, MAX_CONCURRENCY_LIMIT),
             in_flight_requests: AtomicU64::new(0),
             in_flight_bytes: Arc::default(),
-            rejected: AtomicU64::new(0),
+            rejected_count: AtomicU64::new(0),
         }
     }
 
@@ -139,8 +140,8 @@ impl ConcurrencyLimiter {
         self.capacity_freed.clone().notified_owned()
     }
 
-    /// Wakes the most recent waiter, if any. A woken connection that has no request must call this
-    /// to pass the wakeup on.
+    /// Wakes the most recent task waiting for capacity, if any. A woken connection with no request
+    /// to serve must call this to wake the next waiter.
     pub fn wake_waiter(&self) {
         self.capacity_freed.notify_last();
     }
@@ -150,7 +151,7 @@ impl ConcurrencyLimiter {
         let in_flight = self.in_flight_requests.fetch_add(1, Ordering::Relaxed);
         let permit = RequestPermit {
             limiter: self,
-            requests: 1,
+            request_slots: 1,
             bytes: 0,
             reservation: MemoryReservation::default(),
         };
@@ -166,9 +167,10 @@ impl ConcurrencyLimiter {
         Ok(permit)
     }
 
-    /// Counts an overload rejection, including one made before calling the limiter.
+    /// Increments the overload rejection counter. Also called for requests that are shed without
+    /// trying to acquire a permit.
     pub fn count_rejected(&self) {
-        self.rejected.fetch_add(1, Ordering::Relaxed);
+        self.rejected_count.fetch_add(1, Ordering::Relaxed);
     }
 
     fn reject(&self, detail: &str) -> Problem {
@@ -185,7 +187,7 @@ impl ConcurrencyLimiter {
 
     /// Returns and resets the number of overload rejections.
     pub fn take_rejected(&self) -> u64 {
-        self.rejected.swap(0, Ordering::Relaxed)
+        self.rejected_count.swap(0, Ordering::Relaxed)
     }
 
     /// Returns true if a response of this size counts against the byte limit.
@@ -236,13 +238,13 @@ impl RequestPermit<'_> {
         let limiter = self.limiter;
         let try_reserve = || {
             let in_flight = limiter.in_flight_requests.fetch_add(additional, Ordering::Relaxed);
-            let acquired = in_flight <= limiter.max_requests;
-            if !acquired {
+            let is_acquired = in_flight <= limiter.max_requests;
+            if !is_acquired {
                 limiter.in_flight_requests.fetch_sub(additional, Ordering::Relaxed);
             }
-            acquired
+            is_acquired
         };
-        let waiting = async {
+        let acquire_future = async {
             loop {
                 let capacity_freed = limiter.wait_for_capacity();
                 if try_reserve() {
@@ -251,20 +253,20 @@ impl RequestPermit<'_> {
                 capacity_freed.await;
             }
         };
-        if timeout(MAX_ADMISSION_WAIT, waiting).await.is_err() {
+        if timeout(MAX_ADMISSION_WAIT, acquire_future).await.is_err() {
             return Err(limiter.reject(
                 "this node is at its limit of concurrent requests; nothing was done; retry \
                  shortly or on another node",
             ));
         }
-        self.requests += additional;
+        self.request_slots += additional;
         Ok(())
     }
 
     /// Releases the request's concurrency slots while it is idle, such as during a long poll.
     pub fn suspend(&mut self) {
-        self.limiter.in_flight_requests.fetch_sub(self.requests, Ordering::Relaxed);
-        self.requests = 0;
+        self.limiter.in_flight_requests.fetch_sub(self.request_slots, Ordering::Relaxed);
+        self.request_slots = 0;
         self.limiter.wake_waiter();
     }
 
@@ -272,7 +274,7 @@ impl RequestPermit<'_> {
     /// already admitted.
     pub fn resume(&mut self) {
         self.limiter.in_flight_requests.fetch_add(1, Ordering::Relaxed);
-        self.requests += 1;
+        self.request_slots += 1;
     }
 
     /// Reserves memory for a request body before it is read.
@@ -317,18 +319,18 @@ mod tests {
         assert!(limiter.is_full());
         let mut second = RequestPermit {
             limiter: &limiter,
-            requests: 0,
+            request_slots: 0,
             bytes: 0,
             reservation: MemoryReservation::default(),
         };
-        let mut waiting = std::pin::pin!(second.acquire_more(5));
+        let mut acquire_future = std::pin::pin!(second.acquire_more(5));
         tokio::select! {
             biased;
-            _ = &mut waiting => panic!("admitted although the limiter is full"),
+            _ = &mut acquire_future => panic!("admitted although the limiter is full"),
             () = std::future::ready(()) => {}
         }
         drop(first);
-        waiting.await.expect("admitted after release");
+        acquire_future.await.expect("admitted after release");
         assert_eq!(limiter.in_flight_requests.load(Ordering::Relaxed), 5);
     }
 

@@ -11,7 +11,7 @@ const LOG_INTERVAL_MS: u64 = 1_000;
 pub struct LogThrottle {
     /// The monotonic time of the last allowed message.
     last_logged_ms: AtomicU64,
-    suppressed: AtomicU64,
+    suppressed_count: AtomicU64,
 }
 
 impl LogThrottle {
@@ -33,9 +33,9 @@ impl LogThrottle {
                 )
                 .is_ok();
         if is_due {
-            return Some(self.suppressed.swap(0, Ordering::Relaxed));
+            return Some(self.suppressed_count.swap(0, Ordering::Relaxed));
         }
-        self.suppressed.fetch_add(1, Ordering::Relaxed);
+        self.suppressed_count.fetch_add(1, Ordering::Relaxed);
         None
     }
 }

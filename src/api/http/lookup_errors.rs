@@ -27,8 +27,8 @@ pub(super) fn or_not_ready(node: &Node, problem: Problem) -> Problem {
     }
 }
 
-/// Works like [`no_such_table`], but quotes the name to help find typos. `segment` is the
-/// percent-encoded table name.
+/// Returns a `no_such_table` error that quotes the table name, or `not_ready` if this node's
+/// catalog may be incomplete. `segment` is the percent-encoded table name.
 pub(super) fn no_such_table_named(node: &Node, segment: &str) -> Problem {
     let Ok(()) = node.check_catalog_complete() else {
         return no_such_table(node);

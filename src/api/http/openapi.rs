@@ -67,8 +67,8 @@ async fn handle(request: &ApiRequest<'_>) -> ApiResult {
 pub fn document() -> Value {
     let mut shorthand = parse_shorthand(include_str!("openapi.json"));
     for endpoint in Endpoint::ALL {
-        let published = endpoint.paths.iter().filter(|(_, text)| !text.is_empty());
-        for (path, text) in published {
+        let documented_paths = endpoint.paths.iter().filter(|(_, text)| !text.is_empty());
+        for (path, text) in documented_paths {
             let mut methods = parse_shorthand(text);
             if let Value::Object(endpoint_schemas) = methods["schemas"].take() {
                 let schemas = shorthand["components"]["schemas"].as_object_mut();
@@ -122,7 +122,8 @@ fn parse_shorthand(text: &str) -> Value {
     serde_json::from_str(text).expect("embedded OpenAPI definitions are valid JSON")
 }
 
-/// Returns the named member, merged with the member that it inherits from through `like`.
+/// Returns the JSON object member `name`, merged with the base member named by its `like` field, if
+/// any.
 fn resolve_inheritance(members: &Map<String, Value>, name: &str) -> Value {
     let mut member = members[name].clone();
     if let Some(base) = member["like"].as_str() {
@@ -142,13 +143,14 @@ fn merge_missing(member: &mut Value, base: Value) {
     }
 }
 
-/// Expands the shorthand value stored under `key` into standard OpenAPI.
+/// Expands a value in this module's abbreviated OpenAPI notation into standard OpenAPI. `key` is
+/// the JSON field name that holds the value.
 fn expand(key: &str, shorthand: Value) -> Value {
     let expand_members = |members: Map<String, Value>, expand: fn(&str, Value) -> Value| {
-        let present = members.iter().filter(|(_, value)| !value.is_null());
-        let present = present
+        let non_null_members = members.iter().filter(|(_, value)| !value.is_null());
+        let non_null_members = non_null_members
             .map(|(name, _)| (name.clone(), expand(name, resolve_inheritance(&members, name))));
-        Value::Object(present.collect())
+        Value::Object(non_null_members.collect())
     };
     match (key, shorthand) {
         ("$ref", Value::String(name)) => component_ref("schemas", &name)["$ref"].take(),
@@ -160,7 +162,8 @@ fn expand(key: &str, shorthand: Value) -> Value {
         ("responses", Value::Object(responses)) => {
             expand_members(responses, |_, response| expand_response(response))
         }
-        // Property names are arbitrary, so they must not be treated as shorthand keywords.
+        // Expand each property's schema without passing its name: property names are arbitrary and
+        // must not be treated as shorthand keywords.
         ("properties", Value::Object(properties)) => {
             expand_members(properties, |_, schema| expand("", schema))
         }
@@ -207,8 +210,8 @@ pub fn setting_default(setting: &SettingInfo) -> Value {
     let mut defaults = TableDefinition::default().to_json();
     match (defaults.remove(setting.name), setting.kind) {
         (Some(default), _) => default,
-        // Serialization omits this default for compatibility with older releases. It is the first
-        // choice.
+        // Use the first choice as the default: serialization omits this setting's default for
+        // compatibility with older releases.
         (None, SettingType::Choice([first, ..])) => json!(first),
         (None, _) => Value::Null,
     }

@@ -27,10 +27,11 @@ use crate::response_body::ResponseBody;
 
 pub const NDJSON: &str = "application/x-ndjson";
 
-/// How long a client may stop reading a stream before its buffered page is dropped. It can resume
-/// from its last cursor.
+/// How long a client may stop reading a streamed response before the server ends the stream. The
+/// client can resume from its last cursor.
 const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How many times a stream retries admission on a busy node before it ends.
+/// Maximum number of times a streamed response waits for the rate limiter or concurrency limiter to
+/// admit its next page before the stream ends.
 const MAX_ADMISSION_ATTEMPTS: usize = 30;
 
 #[derive(Serialize)]
@@ -101,17 +102,17 @@ pub struct PageStream {
 }
 
 impl PageStream {
-    /// Sends one page of `items` items. Returns false if the client has disconnected, stalled or
-    /// lost authorization.
-    pub async fn send(&self, lines: Bytes, items: usize) -> bool {
-        self.send_with_reservation(lines, items, MemoryReservation::default()).await
+    /// Sends one NDJSON page with `item_count` items. Returns false if the client has disconnected,
+    /// stalled or lost authorization.
+    pub async fn send(&self, lines: Bytes, item_count: usize) -> bool {
+        self.send_with_reservation(lines, item_count, MemoryReservation::default()).await
     }
 
     /// Works like [`Self::send`], and holds a large-item memory reservation until the page is sent.
     pub async fn send_with_reservation(
         &self,
         lines: Bytes,
-        items: usize,
+        item_count: usize,
         reservation: MemoryReservation,
     ) -> bool {
         if let Err(problem) = self.authorization.check(&self.node) {
@@ -121,7 +122,7 @@ impl PageStream {
             ));
             return false;
         }
-        let cost = usage::for_page(items, lines.len());
+        let cost = usage::for_page(item_count, lines.len());
         self.rate_limits.charge(&self.node, cost);
         let lines = self.limiter.track_with_reservation(lines, reservation);
         match tokio::time::timeout(CLIENT_STALL_TIMEOUT, self.sender.send(lines)).await {

@@ -12,11 +12,11 @@ use kinfold_causality::id::{MAX_PARTITION_KEY_BYTES, MAX_SORT_KEY_BYTES};
 
 use crate::problem::{ErrorCode, Problem};
 
-/// Advice appended to errors that an unescaped slash in a key may have caused.
+/// Hint appended to errors that may be caused by an unescaped slash in an item key.
 pub const SLASH_HINT: &str = "a '/' that belongs to a key is written %2F";
 
-/// Maximum number of path segments parsed. This is one more than the longest route (an operation on
-/// an item with a sort key), so that a longer path never matches it.
+/// Maximum number of URL path segments parsed. One more than the longest route has, so that a
+/// truncated longer path never matches a route.
 const MAX_SEGMENTS: usize = 8;
 
 /// The raw segments of a URL path, stored without allocation.
@@ -53,9 +53,9 @@ pub fn segments(path: &str) -> PathSegments<'_> {
     let mut rest = Some(path.strip_prefix('/').unwrap_or(path));
     while let Some(text) = rest.filter(|_| end < MAX_SEGMENTS) {
         // Segments are short, so a plain byte scan is faster than setting up `memchr`.
-        let slash = text.bytes().position(|byte| byte == b'/');
-        parts[end] = slash.map_or(text, |slash| &text[..slash]);
-        rest = slash.map(|slash| &text[slash + 1..]);
+        let slash_index = text.bytes().position(|byte| byte == b'/');
+        parts[end] = slash_index.map_or(text, |slash_index| &text[..slash_index]);
+        rest = slash_index.map(|slash_index| &text[slash_index + 1..]);
         end += 1;
     }
     PathSegments { parts, start: 0, end }
@@ -66,7 +66,7 @@ pub fn decode(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
     if !segment.as_bytes().contains(&b'%') {
         return Ok(Cow::Borrowed(segment.as_bytes()));
     }
-    let malformed = || {
+    let malformed_error = || {
         Problem::bad_request(format_args!(
             "{:?} has a '%' without two hex digits after it; a literal one is written %25",
             truncate(segment)
@@ -79,10 +79,10 @@ pub fn decode(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
             bytes.push(byte);
             continue;
         }
-        let digit = |byte: Option<u8>| {
-            byte.and_then(|byte| char::from(byte).to_digit(16)).ok_or_else(malformed)
+        let parse_hex_digit = |byte: Option<u8>| {
+            byte.and_then(|byte| char::from(byte).to_digit(16)).ok_or_else(malformed_error)
         };
-        let (high, low) = (digit(rest.next())?, digit(rest.next())?);
+        let (high, low) = (parse_hex_digit(rest.next())?, parse_hex_digit(rest.next())?);
         bytes.push((high * 16 + low) as u8);
     }
     Ok(Cow::Owned(bytes))
@@ -148,7 +148,7 @@ fn check_key(key: &[u8], key_kind: &str, max_bytes: usize) -> Result<(), Problem
 
 /// Truncates client-supplied text at a character boundary, for error messages and logs.
 pub fn truncate(text: &str) -> &str {
-    /// Long enough to recognize the input in a message.
+    /// Maximum number of bytes of client input quoted in an error message or log line.
     const MAX_DISPLAY_BYTES: usize = 80;
     let end = (0..=text.len().min(MAX_DISPLAY_BYTES))
         .rev()

@@ -24,8 +24,8 @@ use serde_json::{Map, Value, json};
 
 use crate::Body;
 
-/// The default `Retry-After` value. It is the minimum, because conditions such as a full queue or a
-/// starting node clear quickly.
+/// The default `Retry-After` value, in seconds. Kept at the minimum, because conditions such as a
+/// full queue or a starting node clear quickly.
 const RETRY_AFTER_SECONDS: &str = "1";
 
 /// The stable, machine-readable error codes of the HTTP API.
@@ -263,7 +263,8 @@ impl ErrorCode {
     }
 }
 
-/// A response extension with the error code and any missing grant, for logs and metrics.
+/// An HTTP response extension that carries the error code and, for access errors, the missing
+/// permission. Read by logging and metrics.
 #[derive(Clone, Debug)]
 pub struct ProblemCode(pub &'static str, pub Option<String>);
 
@@ -429,8 +430,8 @@ impl Problem {
         text.push(b'\n');
         let mut response = Response::new(Full::new(Bytes::from(text)));
         *response.status_mut() = status;
-        let missing = self.extra_fields.get("missing").and_then(Value::as_str);
-        let code = ProblemCode(code, missing.map(str::to_owned));
+        let missing_grant = self.extra_fields.get("missing").and_then(Value::as_str);
+        let code = ProblemCode(code, missing_grant.map(str::to_owned));
         response.extensions_mut().insert(code);
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
@@ -468,7 +469,8 @@ impl From<Rejection> for Problem {
         };
         let problem = Problem::new(code, &rejection);
         match &rejection {
-            // A commit that reported an I/O error may still have reached the disk.
+            // Mark the write's outcome as unknown: some replicas may have stored the write, and a
+            // commit that reported an I/O error may still have reached the disk.
             Rejection::QuorumUnmet { may_be_stored: true, .. }
             | Rejection::Storage(StoreError::Corrupt(_) | StoreError::Io(_)) => {
                 problem.with_unknown_outcome()

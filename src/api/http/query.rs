@@ -21,7 +21,7 @@ pub const MAX_TIMEOUT_MS: u64 = 60_000;
 #[derive(Debug)]
 pub struct Query(Vec<(String, Vec<u8>)>);
 
-/// Parameters that hold key bytes. All others must be UTF-8.
+/// Query parameters that hold raw sort key bytes. All other parameters must be UTF-8.
 const BINARY_PARAMS: [&str; 3] = ["prefix", "start", "end"];
 
 impl Query {
@@ -135,8 +135,8 @@ impl QuorumOptions {
         let n = table.n;
         let resolve_size = |name: &str, default: kinfold_cluster::catalog::QuorumSize| {
             let Some(text) = get(name) else {
-                // Table definitions are validated on creation. If an invalid quorum appears anyway,
-                // requiring all replicas is safe.
+                // Use the table's default quorum, or all N replicas if that default is invalid.
+                // Validation at table creation should rule out an invalid default.
                 return Ok(default.resolve(n).unwrap_or(n));
             };
             parse_quorum_size(text).and_then(|size| size.resolve(n)).ok_or_else(|| {

@@ -22,8 +22,8 @@ use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use crate::siblings::rfc3339;
 use crate::{ApiRequest, ApiResult, accept, dry_run, headers, json_body, path, tables};
 
-/// Maximum upload size. Every node compiles each module and receives it in one message. The
-/// built-ins are a few hundred kilobytes.
+/// Maximum size of an uploaded WASM module. Every node receives the module in one message and
+/// compiles it. Built-in modules are a few hundred kilobytes.
 pub const MAX_MODULE_BYTES: u64 = 8 << 20;
 /// Maximum size of a JSON request body.
 const MAX_JSON_BYTES: u64 = 4 << 10;
@@ -34,15 +34,16 @@ const JSON: &str = "application/json";
 pub(super) fn kind_label(kind: ModuleKind) -> &'static str {
     match kind {
         ModuleKind::Reconciler => "reconciler",
-        // Existing clients know only two kinds. The `strict_only` and `editable` fields distinguish
-        // these three.
+        // Report all three data type kinds as `data-type`, because existing clients know only that
+        // label and `reconciler`. The `strict_only` and `editable` JSON fields tell the three
+        // apart.
         ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditableType => "data-type",
     }
 }
 
 /// Converts a module's law check result to JSON.
-pub(super) fn law_check_to_json(lawfulness: &LawCheckResult) -> Value {
-    match lawfulness {
+pub(super) fn law_check_to_json(law_check: &LawCheckResult) -> Value {
+    match law_check {
         LawCheckResult::NoCounterexample { cases } => json!({
             "verdict": "no counterexample",
             "cases": cases,
@@ -79,11 +80,11 @@ fn health_to_json(
     let stats = node.module_stats(digest);
     let status = health_by_module.get(&digest).cloned().unwrap_or_default();
     let mut document = json!({
-        "folds": stats.folds,
+        "folds": stats.calls,
         "failures": stats.failures,
         "refusals": stats.rejections,
         "fuel": stats.fuel,
-        "spared": status.short_circuited,
+        "spared": status.short_circuit_count,
         "failing_items": status.failing_items,
         "regressed_items": status.regressed_items.len(),
         "quarantined_since": status.quarantined_since_us.map(rfc3339),
@@ -91,8 +92,8 @@ fn health_to_json(
     if let Some(failure) = &status.last_failure {
         document["last_failure"] = describe_failure(catalog, failure);
     }
-    let newest = status.regressed_items.iter().max_by_key(|failure| failure.at_us);
-    if let Some(failure) = newest {
+    let latest_regression = status.regressed_items.iter().max_by_key(|failure| failure.at_us);
+    if let Some(failure) = latest_regression {
         document["last_regression"] = describe_failure(catalog, failure);
     }
     document
@@ -148,25 +149,25 @@ fn describe_reconciler(
         None => json!({ "digest": definition.current.to_string() }),
     };
     let tables: Vec<&str> = catalog.tables_using(name).map(AsRef::as_ref).collect();
-    let pinned_by = |digest: Digest| -> Vec<&str> {
-        let pins = |table: &&str| {
+    let tables_pinning = |digest: Digest| -> Vec<&str> {
+        let pins_digest = |table: &&str| {
             let table = catalog.table(table);
             table.is_some_and(|table| table.reconciler_digest == Some(digest))
         };
-        tables.iter().copied().filter(pins).collect()
+        tables.iter().copied().filter(pins_digest).collect()
     };
     let versions: Vec<Value> = definition
         .modules
         .iter()
         .map(|module| {
             let mut version = describe_version(module);
-            let uploaded = catalog.history(name).find(|entry| {
+            let upload_entry = catalog.history(name).find(|entry| {
                 entry.digest == module.digest && entry.action == DeployAction::Uploaded
             });
             version["current"] = json!(module.digest == definition.current);
-            version["uploaded_at"] = json!(uploaded.map(|entry| rfc3339(entry.at_us)));
-            version["uploaded_on"] = json!(uploaded.map(|entry| entry.node_name.as_ref()));
-            version["pinned_by"] = json!(pinned_by(module.digest));
+            version["uploaded_at"] = json!(upload_entry.map(|entry| rfc3339(entry.at_us)));
+            version["uploaded_on"] = json!(upload_entry.map(|entry| entry.node_name.as_ref()));
+            version["pinned_by"] = json!(tables_pinning(module.digest));
             version
         })
         .collect();
@@ -200,7 +201,7 @@ fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
             describe_reconciler(node, &catalog, &health_by_module, name, definition)
         })
         .collect();
-    Ok(crate::json(StatusCode::OK, &json!({ "reconcilers": reconcilers })))
+    Ok(crate::json_response(StatusCode::OK, &json!({ "reconcilers": reconcilers })))
 }
 
 /// Handles `GET`, `PUT` and `DELETE /v1/reconcilers/{name}`.
@@ -229,7 +230,7 @@ fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult
         }
     };
     let mut response = match accept::best_match(&request.parts.headers, &[JSON, WASM_MEDIA_TYPE]) {
-        Some(JSON) => crate::json(
+        Some(JSON) => crate::json_response(
             StatusCode::OK,
             &describe_reconciler(node, &catalog, &node.module_failures(), &name, definition),
         ),
@@ -243,7 +244,7 @@ fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult
             let mut response = Response::new(Full::new(bytes));
             let response_headers = response.headers_mut();
             response_headers.insert(CONTENT_TYPE, HeaderValue::from_static(WASM_MEDIA_TYPE));
-            headers::etag(response_headers, headers::sanitized_value(&format!("\"{digest}\"")));
+            headers::set_etag(response_headers, headers::sanitized_value(&format!("\"{digest}\"")));
             response
         }
         None => {
@@ -275,23 +276,26 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
     let query = Query::parse(request.parts.uri.query(), &allowed_params)?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
     let accept_unlawful = allows_law_violations(&query)?;
-    let invalid = |detail: &dyn std::fmt::Display| Problem::new(ErrorCode::InvalidModule, detail);
+    let invalid_module_error =
+        |detail: &dyn std::fmt::Display| Problem::new(ErrorCode::InvalidModule, detail);
     let name = name.filter(|name| table_spec::is_valid_name(name)).ok_or_else(|| {
-        invalid(&format_args!("a reconciler's name has {}", table_spec::NAME_RULE))
+        invalid_module_error(&format_args!("a reconciler's name has {}", table_spec::NAME_RULE))
     })?;
     if name == table_spec::NO_RECONCILER {
-        return Err(invalid(&format_args!(
+        return Err(invalid_module_error(&format_args!(
             "{name:?} is reserved for tables that have no reconciler"
         )));
     }
     let catalog = node.catalog();
     if catalog.reconciler(&name).is_none() && catalog.reconcilers().count() >= MAX_RECONCILERS {
-        return Err(invalid(&format_args!("there are {MAX_RECONCILERS} reconcilers already")));
+        return Err(invalid_module_error(&format_args!(
+            "there are {MAX_RECONCILERS} reconcilers already"
+        )));
     }
     headers::require_content_type(&request.parts.headers, &[WASM_MEDIA_TYPE])?;
     let bytes = request.body.read(MAX_MODULE_BYTES).await?;
     if bytes.is_empty() {
-        return Err(invalid(&"the body is empty; send the module's bytes"));
+        return Err(invalid_module_error(&"the body is empty; send the module's bytes"));
     }
     let options = UploadOptions {
         accept_unlawful,
@@ -311,7 +315,7 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
     }
     let status = if upload.created { StatusCode::CREATED } else { StatusCode::OK };
     let module = &upload.module;
-    Ok(crate::json(
+    Ok(crate::json_response(
         status,
         &json!({
             "name": name,
@@ -353,17 +357,17 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
         let dry_run_result = node.preflight_catalog_change(&change, &name).await;
         dry_run_result.map_err(|error| dry_run::rejection_with_reports(node, error))?;
     }
-    let applied = tables::publish(node, request, change, timeout_ms).await?;
+    let change_outcome = tables::publish(node, request, change, timeout_ms).await?;
     let catalog = node.catalog();
     let definition = catalog.reconciler(&name).ok_or_else(Problem::no_such_reconciler)?;
     let mut document =
         describe_reconciler(node, &catalog, &node.module_failures(), &name, definition);
     document["rolled_back"] = json!({
-        "from": digest_to_json(applied.previous_digest),
-        "to": digest_to_json(applied.current_digest),
-        "changed": applied.changed,
+        "from": digest_to_json(change_outcome.previous_digest),
+        "to": digest_to_json(change_outcome.current_digest),
+        "changed": change_outcome.was_changed,
     });
-    Ok(crate::json(StatusCode::OK, &document))
+    Ok(crate::json_response(StatusCode::OK, &document))
 }
 
 async fn delete(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {

@@ -38,10 +38,12 @@ use crate::{items, path, strict};
 pub const DEFAULT_LIMIT: u32 = 100;
 /// Maximum number of items per page. Pages are built in memory.
 pub const MAX_LIMIT: u32 = 1_000;
-/// The number of pages buffered for a slow client, so that the next page is fetched while it reads.
+/// Number of scan pages buffered per client, so that the next page can be fetched while the client
+/// reads the current one.
 const MAX_BUFFERED_PAGES: usize = 1;
 
-/// How long a stream waits for large-item memory, which is freed as clients consume earlier pages.
+/// How long a streaming scan waits to reserve memory for large items, in milliseconds. The memory
+/// is freed as clients consume earlier pages.
 const STREAM_MEMORY_WAIT_MS: u64 = 60_000;
 
 /// A paginated scan of a table, a partition key or a secondary index.
@@ -255,12 +257,13 @@ impl ScanRange {
     /// Builds the range for an entire table, or for one segment of a parallel scan.
     fn for_segment(node: &Node, table: &Table, query: &Query) -> Result<Self, Problem> {
         let (segment_number, segment_count) = parse_segment(query, node.partition_count())?;
-        let boundary = |segment_number: u64| {
+        let segment_boundary = |segment_number: u64| {
             segment_number * u64::from(node.partition_count()) / segment_count
         };
-        let (first, end) = (boundary(segment_number - 1) as u32, boundary(segment_number) as u32);
+        let (first_partition, end) =
+            (segment_boundary(segment_number - 1) as u32, segment_boundary(segment_number) as u32);
         Ok(ScanRange {
-            first_partition: Partition(first),
+            first_partition: Partition(first_partition),
             last_partition: Partition(end.saturating_sub(1)),
             range: KeyRange::for_table(table.id),
             cursor_scope: vec![
@@ -309,12 +312,12 @@ impl Scan {
                  other gives all of them",
             ));
         }
-        let first = scan_range.first_partition;
+        let first_partition = scan_range.first_partition;
         let (limit, remaining_items) = parse_limit(query, is_streaming)?;
         let mut scan = Scan {
             page_request: ScanPageRequest {
                 table: table.id,
-                position: ScanPosition { partition: first, after: None },
+                position: ScanPosition { partition: first_partition, after: None },
                 last_partition: scan_range.last_partition,
                 range: scan_range.range,
                 buckets: None,
@@ -337,7 +340,7 @@ impl Scan {
             rate_limits: RateLimitScope::default(),
         };
         if let Some(cursor) = query.get("cursor").filter(|cursor| !cursor.is_empty()) {
-            scan.page_request.position = scan.decode_cursor(cursor, first)?;
+            scan.page_request.position = scan.decode_cursor(cursor, first_partition)?;
         }
         Ok(scan)
     }
@@ -360,16 +363,16 @@ impl Scan {
         let (page, reservation) =
             self.fetch_page(node, limiter, self.page_request.timeout_ms).await?;
         let body = if is_streaming {
-            let (lines, rx) = mpsc::channel(MAX_BUFFERED_PAGES);
-            let client = PageStream {
+            let (line_sender, rx) = mpsc::channel(MAX_BUFFERED_PAGES);
+            let page_stream = PageStream {
                 node: node.clone(),
                 limiter: limiter.clone(),
                 rate_limits: self.rate_limits.clone(),
                 authorization,
                 description: format!("a list of {}", self.table.name),
-                sender: lines,
+                sender: line_sender,
             };
-            tokio::spawn(stream_pages(client, self, page, reservation));
+            tokio::spawn(stream_pages(page_stream, self, page, reservation));
             ResponseBody::Streaming(rx)
         } else {
             let text =
@@ -381,8 +384,8 @@ impl Scan {
         Ok(pagination::page_response(body))
     }
 
-    /// Fetches the next page. First reserves memory for the table's largest item, because a page's
-    /// last item may exceed its size limit.
+    /// Fetches the next scan page. First reserves memory for the table's largest item, because the
+    /// last item may push a page over the page size limit.
     async fn fetch_page(
         &self,
         node: &Node,
@@ -412,9 +415,14 @@ impl Scan {
 
     /// Decodes a cursor and checks that it lies within the scan's range, because clients can forge
     /// cursors.
-    fn decode_cursor(&self, cursor: &str, first: Partition) -> Result<ScanPosition, Problem> {
+    fn decode_cursor(
+        &self,
+        cursor: &str,
+        first_partition: Partition,
+    ) -> Result<ScanPosition, Problem> {
         let position = self.with_scope(|scope| scope.decode(cursor))?;
-        let in_range = (first..=self.page_request.last_partition).contains(&position.partition)
+        let in_range = (first_partition..=self.page_request.last_partition)
+            .contains(&position.partition)
             && position.after.as_ref().is_none_or(|key| self.page_request.range.contains(key));
         if !in_range {
             return Err(crate::cursor::invalid_cursor());
@@ -442,9 +450,9 @@ fn parse_quorum(query: &Query, table: &TableDefinition) -> Result<QuorumOptions,
 }
 
 /// Parses `segment=i/n` for a parallel scan. Defaults to `1/1`.
-pub fn parse_segment(query: &Query, partitions: u32) -> Result<(u64, u64), Problem> {
-    // An empty value is an error, because defaulting would make every parallel reader scan the
-    // entire table.
+pub fn parse_segment(query: &Query, partition_count: u32) -> Result<(u64, u64), Problem> {
+    // Default only if `segment` is absent, and reject an empty value: otherwise every parallel
+    // reader would scan the entire table.
     let Some(text) = query.get("segment") else {
         return Ok((1, 1));
     };
@@ -454,11 +462,11 @@ pub fn parse_segment(query: &Query, partitions: u32) -> Result<(u64, u64), Probl
         })
         .filter(|(segment_number, segment_count)| {
             (1..=*segment_count).contains(segment_number)
-                && *segment_count <= u64::from(partitions.max(1))
+                && *segment_count <= u64::from(partition_count.max(1))
         })
         .ok_or_else(|| {
             Problem::bad_request(format_args!(
-                "segment is {:?}; write 2/8 for the second of eight segments, with {partitions} \
+                "segment is {:?}; write 2/8 for the second of eight segments, with {partition_count} \
                  at most",
                 path::truncate(text)
             ))
@@ -486,7 +494,7 @@ fn parse_limit(query: &Query, is_streaming: bool) -> Result<(u32, Option<u64>), 
 /// Streams pages until the scan or its limit is exhausted, the client disconnects, or a read fails.
 /// The last line contains the cursor at which to resume.
 async fn stream_pages(
-    client: PageStream,
+    page_stream: PageStream,
     mut scan: Scan,
     mut page: ScanPage,
     mut reservation: MemoryReservation,
@@ -494,7 +502,7 @@ async fn stream_pages(
     loop {
         let lines =
             pagination::to_ndjson(scan.items(&page), scan.encode_cursor(page.next.as_ref()));
-        if !client.send_with_reservation(lines, page.items.len(), reservation).await {
+        if !page_stream.send_with_reservation(lines, page.items.len(), reservation).await {
             return;
         }
         if let Some(remaining_items) = &mut scan.remaining_items {
@@ -508,13 +516,15 @@ async fn stream_pages(
             return;
         };
         scan.page_request.position = next;
-        let Some(_permit) = client.wait_for_admission().await else {
+        let Some(_permit) = page_stream.wait_for_admission().await else {
             return;
         };
-        (page, reservation) =
-            match scan.fetch_page(&client.node, &client.limiter, STREAM_MEMORY_WAIT_MS).await {
-                Ok(fetched) => fetched,
-                Err(problem) => return client.log_early_end(format_args!("{:?}", problem.code())),
-            };
+        (page, reservation) = match scan
+            .fetch_page(&page_stream.node, &page_stream.limiter, STREAM_MEMORY_WAIT_MS)
+            .await
+        {
+            Ok(fetched) => fetched,
+            Err(problem) => return page_stream.log_early_end(format_args!("{:?}", problem.code())),
+        };
     }
 }

@@ -87,18 +87,18 @@ pub fn to_json(set: &SiblingSet, token: &str) -> Bytes {
     text.into()
 }
 
-/// Chooses a multipart boundary that occurs in no value. It is derived from the state hash, so it
-/// is hard to predict, and is extended on a collision.
+/// Chooses a multipart boundary that occurs in no sibling value. The boundary is derived from the
+/// state hash, so it is hard to predict, and is lengthened on a collision.
 fn boundary(set: &SiblingSet) -> String {
     let mut boundary = format!("kinfold-{}", set.hash());
-    let occurs = |boundary: &str| {
+    let occurs_in_value = |boundary: &str| {
         set.siblings().any(|(_, version)| {
             let value = version.value.as_deref().unwrap_or_default();
             value.windows(boundary.len()).any(|window| window == boundary.as_bytes())
         })
     };
     // The loop terminates, because the boundary eventually outgrows every value.
-    while occurs(&boundary) {
+    while occurs_in_value(&boundary) {
         boundary.push('x');
     }
     boundary
@@ -168,11 +168,11 @@ mod tests {
         };
         let dot = Dot { actor, counter: 1 };
         // The state hash covers dots but not values, so the test can predict the boundary.
-        let plain = SiblingSet::delta(&Context::new(), dot, version(Bytes::new()));
-        let initial_boundary = boundary(&plain);
-        let hostile =
+        let empty_value_set = SiblingSet::delta(&Context::new(), dot, version(Bytes::new()));
+        let initial_boundary = boundary(&empty_value_set);
+        let colliding_set =
             SiblingSet::delta(&Context::new(), dot, version(initial_boundary.clone().into()));
-        let (content_type, body) = to_multipart(&hostile);
+        let (content_type, body) = to_multipart(&colliding_set);
         assert_eq!(content_type, format!("multipart/mixed; boundary={initial_boundary}x"));
         let text = String::from_utf8(body.to_vec()).unwrap();
         assert!(!text.contains("X-Forged"), "{text}");

@@ -10,8 +10,8 @@ use crate::problem::{ErrorCode, Problem};
 use crate::response_body::ResponseBody;
 
 impl Api {
-    /// Rejects a request that was queued during a process pause. Its client may have timed out and
-    /// sent a newer write to another node.
+    /// Rejects a request that was queued while this process was paused. The client may have timed
+    /// out and since sent a later write to another node, which this request must not overwrite.
     pub fn reject_stale_request(&self, request: Request<Incoming>) -> Response<ResponseBody> {
         let header_flags = HeaderFlags::from_headers(request.headers());
         let id = self.request_ids.for_request(header_flags, request.headers());

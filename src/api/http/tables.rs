@@ -84,7 +84,7 @@ fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
             }
         })
         .collect();
-    Ok(crate::json(StatusCode::OK, &json!({ "tables": tables })))
+    Ok(crate::json_response(StatusCode::OK, &json!({ "tables": tables })))
 }
 
 impl Endpoint {
@@ -198,13 +198,13 @@ async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiRes
             let table = tables.get(name.as_str()).ok_or_else(|| no_such_table(node))?;
             let mut document = table_to_json(&name, &table.definition);
             document.insert("folds_with".into(), active_module_json(table));
-            Ok(crate::json(StatusCode::OK, &Value::Object(document)))
+            Ok(crate::json_response(StatusCode::OK, &Value::Object(document)))
         }
     }
 }
 
 /// Describes the module that currently merges the table's siblings. Returns null if the table has
-/// no reconciler or it was deleted.
+/// no reconciler or the reconciler was deleted.
 fn active_module_json(table: &Table) -> Value {
     let Some(module) = &table.module else {
         return Value::Null;
@@ -239,31 +239,31 @@ async fn create_or_update(
     {
         return Err(invalid_table(format_args!("name is {body_name}, but the path says {name:?}")));
     }
-    // Ignore this read-only field, so that PUT accepts the output of GET.
+    // Ignore the read-only `folds_with` field, so that PUT accepts the output of GET.
     body.remove("folds_with");
     let explicit_keys: Vec<String> = body.keys().cloned().collect();
-    let _guard = acquire(node, timeout_ms).await?;
-    let existing = node.tables().get(name.as_str()).cloned();
-    if let (&Method::PUT, Some(table)) = (&request.parts.method, &existing) {
+    let _guard = lock_table_changes(node, timeout_ms).await?;
+    let existing_table = node.tables().get(name.as_str()).cloned();
+    if let (&Method::PUT, Some(table)) = (&request.parts.method, &existing_table) {
         preserve_migration_settings(&table.definition, &mut body);
     }
-    let is_strict = match (&request.parts.method, &existing) {
+    let is_strict = match (&request.parts.method, &existing_table) {
         (&Method::PATCH, Some(table)) => table.definition.is_strict(),
         _ => body.get(consistency::CONSISTENCY_SETTING) == Some(&json!("strict")),
     };
     if is_strict {
         strip_redundant_n(node, &mut body)?;
     }
-    let definition = match (&request.parts.method, &existing) {
+    let definition = match (&request.parts.method, &existing_table) {
         (&Method::PATCH, None) => return Err(no_such_table(node)),
         (&Method::PATCH, Some(table)) => table_changes::apply(&table.definition, body),
         _ => TableDefinition::from_json(body),
     };
     let definition = definition.map_err(invalid_table)?;
-    validate_definition(node, &name, existing.as_deref(), &definition)?;
+    validate_definition(node, &name, existing_table.as_deref(), &definition)?;
     let mut warnings = definition_warnings(node, &definition);
     let is_confirmed = query.get("confirm") == Some(name.as_str());
-    if let Some(table) = &existing {
+    if let Some(table) = &existing_table {
         if request.parts.method == Method::PUT {
             warnings.extend(reset_settings_warning(&table.definition, &definition, &explicit_keys));
         }
@@ -275,7 +275,7 @@ async fn create_or_update(
     let change = CatalogChange::SetTable {
         name: name.as_str().into(),
         definition: definition.clone(),
-        base: existing
+        base: existing_table
             .filter(|_| request.parts.method == Method::PATCH || definition.schema.is_some())
             .map(|table| Box::new(table.definition.clone())),
     };
@@ -283,26 +283,26 @@ async fn create_or_update(
         let dry_run_result = node.preflight_catalog_change(&change, &name).await;
         dry_run_result.map_err(|error| dry_run::rejection_with_reports(node, error))?;
     }
-    let applied = publish(node, request, change, timeout_ms).await?;
-    Ok(change_response(&name, &definition, &applied, &warnings))
+    let change_outcome = publish(node, request, change, timeout_ms).await?;
+    Ok(change_response(&name, &definition, &change_outcome, &warnings))
 }
 
 /// Builds the response to a table creation or update.
 fn change_response(
     name: &str,
     definition: &TableDefinition,
-    applied: &ChangeOutcome,
+    change_outcome: &ChangeOutcome,
     warnings: &[String],
 ) -> hyper::Response<crate::Body> {
     let mut document = table_to_json(name, definition);
     if definition.moved_to.is_some() {
-        document.insert("unconfirmed".into(), json!(applied.unconfirmed_nodes));
+        document.insert("unconfirmed".into(), json!(change_outcome.unconfirmed_nodes));
     }
     if !warnings.is_empty() {
         document.insert("warnings".into(), json!(warnings));
     }
-    let status = if applied.created { StatusCode::CREATED } else { StatusCode::OK };
-    crate::json(status, &Value::Object(document))
+    let status = if change_outcome.was_created { StatusCode::CREATED } else { StatusCode::OK };
+    crate::json_response(status, &Value::Object(document))
 }
 
 /// Preserves `restoring` and `moved_to` in a PUT that omits them. Applications often redefine their
@@ -316,27 +316,28 @@ fn preserve_migration_settings(current: &TableDefinition, body: &mut Map<String,
     }
 }
 
-/// Removes `n` from a strict table's definition if it equals the current replica count, and rejects
-/// any other value. Strict tables have no per-table `n`.
+/// Removes the replication factor `n` from a strict table's definition if `n` equals the cluster's
+/// current replica count, and rejects any other value. Strict tables have no per-table replication
+/// factor.
 fn strip_redundant_n(node: &Node, body: &mut Map<String, Value>) -> Result<(), Problem> {
-    let (current, _) = node.strict_replica_counts();
+    let (replica_count, _) = node.strict_replica_counts();
     match body.remove("n") {
         None | Some(Value::Null) => Ok(()),
-        Some(n) if n == json!(current) => Ok(()),
+        Some(n) if n == json!(replica_count) => Ok(()),
         Some(n) => Err(invalid_table(format_args!(
             "n: {n} has no effect in a strict table, which uses the cluster's replica count (or \
-             its node count, if lower): {current} now; leave it out"
+             its node count, if lower): {replica_count} now; leave it out"
         ))),
     }
 }
 
 /// Returns a warning if a PUT reset any settings by omitting them.
 fn reset_settings_warning(
-    before: &TableDefinition,
-    after: &TableDefinition,
+    old_definition: &TableDefinition,
+    new_definition: &TableDefinition,
     explicit_keys: &[String],
 ) -> Option<String> {
-    let edits = table_changes::diff(before, after);
+    let edits = table_changes::diff(old_definition, new_definition);
     let reset_keys: Vec<&str> = edits
         .keys()
         .map(String::as_str)
@@ -353,10 +354,13 @@ fn reset_settings_warning(
 
 /// Acquires the lock that serializes table changes on this node. Fails with `overloaded` on
 /// timeout.
-pub async fn acquire(node: &Node, timeout_ms: u64) -> Result<OwnedMutexGuard<()>, Problem> {
+pub async fn lock_table_changes(
+    node: &Node,
+    timeout_ms: u64,
+) -> Result<OwnedMutexGuard<()>, Problem> {
     let max_wait = Duration::from_millis(timeout_ms);
-    let acquire = tokio::time::timeout(max_wait, node.table_edit_lock().lock_owned());
-    acquire.await.map_err(|_| {
+    let lock_future = tokio::time::timeout(max_wait, node.table_edit_lock().lock_owned());
+    lock_future.await.map_err(|_| {
         Problem::new(
             ErrorCode::Overloaded,
             "other table changes are in progress on this node; nothing was changed; try again, \
@@ -373,20 +377,22 @@ pub async fn publish(
     timeout_ms: u64,
 ) -> Result<ChangeOutcome, Problem> {
     let description = cluster_events::describe_catalog_change(&node.catalog(), &change);
-    let published = node.publish_catalog_change(change, timeout_ms).await;
+    let publish_result = node.publish_catalog_change(change, timeout_ms).await;
     let by = request.describe_client();
-    match &published {
-        Ok(applied) if applied.changed => audit::record_change(request, node.name(), &description),
+    match &publish_result {
+        Ok(change_outcome) if change_outcome.was_changed => {
+            audit::record_change(request, node.name(), &description)
+        }
         Ok(_) => {
             tracing::debug!(by, "requested catalog change is already in effect: {description}")
         }
         Err(error) => tracing::warn!(by, %error, "catalog change failed: {description}"),
     }
-    Ok(published?)
+    Ok(publish_result?)
 }
 
-/// Checks a definition change against the stored items. Rejects an unconfirmed change that would
-/// make them unreadable, and returns a warning if `n` changes.
+/// Checks how a table definition change affects stored items. Rejects an unconfirmed change that
+/// would make the items unreadable, and returns a warning if the replication factor changes.
 async fn check_impact_on_items(
     node: &Node,
     table: &Table,
@@ -394,20 +400,21 @@ async fn check_impact_on_items(
     is_confirmed: bool,
 ) -> Result<Option<String>, Problem> {
     let name = &table.name;
-    let before = &table.definition;
+    let old_definition = &table.definition;
     let reconciler = |definition: &TableDefinition| {
         let name = definition.reconciler.as_deref();
         name.unwrap_or(table_spec::NO_RECONCILER).to_owned()
     };
-    let becomes_unreadable = cluster_events::makes_unreadable(&node.catalog(), before, definition);
-    if !becomes_unreadable && before.n == definition.n {
+    let becomes_unreadable =
+        cluster_events::makes_items_unreadable(&node.catalog(), old_definition, definition);
+    if !becomes_unreadable && old_definition.n == definition.n {
         return Ok(None);
     }
     if !node.may_hold_items(table.id).await {
         return Ok(None);
     }
     if becomes_unreadable && !is_confirmed {
-        let (from, to) = (reconciler(before), reconciler(definition));
+        let (from, to) = (reconciler(old_definition), reconciler(definition));
         let detail = format!(
             "the items of {name} are stored in the format of {from}, and could not be read with \
              {to}; nothing was changed. To change other settings only, PATCH them; to proceed \
@@ -415,11 +422,11 @@ async fn check_impact_on_items(
         );
         return Err(Problem::new(ErrorCode::NeedsConfirm, detail));
     }
-    Ok((before.n != definition.n).then(|| {
+    Ok((old_definition.n != definition.n).then(|| {
         format!(
             "n goes from {} to {} while the table holds items: until their replicas have moved, \
              some seconds for a small table, reads may miss items",
-            before.n, definition.n
+            old_definition.n, definition.n
         )
     }))
 }
@@ -428,44 +435,52 @@ async fn check_impact_on_items(
 fn validate_definition(
     node: &Node,
     name: &str,
-    existing: Option<&Table>,
+    existing_table: Option<&Table>,
     definition: &TableDefinition,
 ) -> Result<(), Problem> {
     if definition.schema.is_none() && !table_spec::is_valid_name(name) {
         return Err(invalid_name());
     }
-    if existing.is_some_and(|existing| existing.definition.schema != definition.schema) {
+    if existing_table
+        .is_some_and(|existing_table| existing_table.definition.schema != definition.schema)
+    {
         return Err(invalid_table(
             "schema: only the DynamoDB API changes it, by UpdateTable; use PATCH to change other \
              settings",
         ));
     }
-    if existing.is_some_and(|existing| existing.definition.sort_keys != definition.sort_keys) {
+    if existing_table
+        .is_some_and(|existing_table| existing_table.definition.sort_keys != definition.sort_keys)
+    {
         return Err(invalid_table(
             "sort_keys is fixed when a table is created, because existing item keys depend on \
              it; use PATCH to change other settings",
         ));
     }
-    if let Some(existing) = existing
-        && existing.definition.consistency != definition.consistency
+    if let Some(existing_table) = existing_table
+        && existing_table.definition.consistency != definition.consistency
     {
-        return Err(invalid_table(TableSpecError::immutable_consistency(&existing.definition)));
+        return Err(invalid_table(TableSpecError::immutable_consistency(
+            &existing_table.definition,
+        )));
     }
-    if existing.is_some_and(|existing| definition.moved_to.as_ref() == Some(&existing.name)) {
+    if existing_table
+        .is_some_and(|existing_table| definition.moved_to.as_ref() == Some(&existing_table.name))
+    {
         return Err(invalid_table("moved_to: a table cannot replace itself"));
     }
     let catalog = node.catalog();
     let Some(reconciler) = &definition.reconciler else {
         return Ok(());
     };
-    let registered = catalog.reconciler(reconciler).ok_or_else(|| {
+    let reconciler_definition = catalog.reconciler(reconciler).ok_or_else(|| {
         invalid_table(format_args!(
             "reconciler is {reconciler:?}, which has not been uploaded; GET /v1/reconcilers \
              lists them"
         ))
     })?;
-    let digest = definition.reconciler_digest.unwrap_or(registered.current);
-    match registered.module(digest) {
+    let digest = definition.reconciler_digest.unwrap_or(reconciler_definition.current);
+    match reconciler_definition.module(digest) {
         None if definition.reconciler_digest.is_some() => Err(invalid_table(format_args!(
             "reconciler_digest is {digest}, which {reconciler:?} never had"
         ))),
@@ -502,10 +517,10 @@ fn definition_warnings(node: &Node, definition: &TableDefinition) -> Vec<String>
         ));
     }
     for (operation, key, size) in [("writes", "w", definition.w), ("reads", "r", definition.r)] {
-        let needed = size.resolve(n).unwrap_or(n);
-        if needed as usize > members {
+        let quorum_size = size.resolve(n).unwrap_or(n);
+        if quorum_size as usize > members {
             warnings.push(format!(
-                "{key} needs {needed} nodes and there is {members}: {operation} are rejected \
+                "{key} needs {quorum_size} nodes and there is {members}: {operation} are rejected \
                  until more join; a table for a single node has n = 1"
             ));
         }

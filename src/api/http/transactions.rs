@@ -33,8 +33,8 @@ use crate::{ApiRequest, Body, idempotency, items, json_body};
 const MAX_BODY_BYTES: u64 = 4 << 20;
 /// Maximum size of a transaction's response, the same as for a batch.
 const MAX_RESPONSE_BYTES: usize = batches::MAX_BATCH_BYTES as usize;
-/// For concurrency limiting, this many requests in a transaction count as one single request, which
-/// costs about the same.
+/// Number of requests in a transaction per concurrency permit. This many requests cost about as
+/// much as one standalone request.
 const REQUESTS_PER_PERMIT: usize = 2;
 
 impl Endpoint {
@@ -132,8 +132,8 @@ async fn handle(
     permit.reserve_body(request.body.expected_bytes(MAX_BODY_BYTES))?;
     let body = request.body.read(MAX_BODY_BYTES).await?;
     let body = json_body::as_text(&body)?;
-    let text = idempotency_key.map(String::from_utf8_lossy);
-    let mode = BatchMode::Transaction(text.as_deref());
+    let idempotency_key_text = idempotency_key.map(String::from_utf8_lossy);
+    let mode = BatchMode::Transaction(idempotency_key_text.as_deref());
     let requests = BatchBody::parse(&body)?;
     let entries = requests.validate(node, request.caller, (retry_info, mode))?;
     validate_transaction(&entries)?;

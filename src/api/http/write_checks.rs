@@ -63,8 +63,9 @@ pub fn ensure_writable(table: &Table) -> Result<(), Problem> {
 /// write. Call this after storing the write and before acknowledging it.
 pub fn ensure_not_replaced(node: &Node, table: &Table) -> Result<(), Problem> {
     let tables = node.tables();
-    let current = tables.get(&table.name).filter(|current| current.id == table.id);
-    match current.and_then(|current| current.definition.moved_to.as_ref()) {
+    let current_table =
+        tables.get(&table.name).filter(|current_table| current_table.id == table.id);
+    match current_table.and_then(|current_table| current_table.definition.moved_to.as_ref()) {
         None => Ok(()),
         Some(successor) => Err(Problem::new(
             ErrorCode::WriteOutcomeUnknown,
@@ -97,8 +98,8 @@ pub fn ensure_accepts_values(table: &Table) -> Result<(), Problem> {
         .with_header(ALLOW, HeaderValue::from_static(DATA_TYPE_METHODS)));
     }
     if table.reconciler_deleted {
-        // The deleted reconciler may have been a data type, whose internal state clients must not
-        // overwrite.
+        // Reject the PUT: the deleted reconciler may have been a data type, whose internal state
+        // clients must not overwrite.
         return Err(Problem::new(
             ErrorCode::NotReady,
             "the table's reconciler was deleted: upload it again, or give the table another",

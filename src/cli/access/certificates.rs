@@ -70,21 +70,21 @@ impl CertificateAuthority {
     pub fn open(dir: &Path) -> Result<Self, CliError> {
         let file_error = |source| CliError::File { path: dir.to_owned(), source };
         std::fs::create_dir_all(dir).map_err(file_error)?;
-        let certificate = dir.join(format!("{CA_FILE_STEM}.pem"));
-        let key = dir.join(format!("{CA_FILE_STEM}.key"));
-        if !certificate.exists() {
+        let certificate_path = dir.join(format!("{CA_FILE_STEM}.pem"));
+        let key_path = dir.join(format!("{CA_FILE_STEM}.key"));
+        if !certificate_path.exists() {
             let mut params = params(&[], "kinfold authority", CA_VALIDITY_DAYS)?;
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
             let key_pair = KeyPair::generate().map_err(certificate_error)?;
-            let issued = params.self_signed(&key_pair).map_err(certificate_error)?;
-            files::create(&key, &key_pair.serialize_pem())?;
-            files::create(&certificate, &issued.pem())?;
+            let ca_certificate = params.self_signed(&key_pair).map_err(certificate_error)?;
+            files::create(&key_path, &key_pair.serialize_pem())?;
+            files::create(&certificate_path, &ca_certificate.pem())?;
         }
         let read = |path: &Path| std::fs::read_to_string(path).map_err(file_error);
-        let key_pair = KeyPair::from_pem(&read(&key)?).map_err(certificate_error)?;
-        let issuer =
-            Issuer::from_ca_cert_pem(&read(&certificate)?, key_pair).map_err(certificate_error)?;
+        let key_pair = KeyPair::from_pem(&read(&key_path)?).map_err(certificate_error)?;
+        let issuer = Issuer::from_ca_cert_pem(&read(&certificate_path)?, key_pair)
+            .map_err(certificate_error)?;
         Ok(CertificateAuthority { dir: dir.to_owned(), issuer })
     }
 
@@ -106,13 +106,14 @@ impl CertificateAuthority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let key_pair = KeyPair::generate().map_err(certificate_error)?;
-        let issued = params.signed_by(&key_pair, &self.issuer).map_err(certificate_error)?;
-        let [certificate, key] =
+        let node_certificate =
+            params.signed_by(&key_pair, &self.issuer).map_err(certificate_error)?;
+        let [certificate_path, key_path] =
             ["pem", "key"].map(|extension| self.dir.join(format!("{name}.{extension}")));
         let write = if overwrite { files::replace } else { files::create };
-        write(&certificate, &issued.pem())?;
-        write(&key, &key_pair.serialize_pem())?;
-        Ok([certificate, key])
+        write(&certificate_path, &node_certificate.pem())?;
+        write(&key_path, &key_pair.serialize_pem())?;
+        Ok([certificate_path, key_path])
     }
 }
 
@@ -141,7 +142,7 @@ pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
         )));
     }
     let authority = CertificateAuthority::open(&args.dir)?;
-    let mut issued = Vec::new();
+    let mut issued_certificates = Vec::new();
     for hosts in &args.hosts {
         let hosts: Vec<String> = hosts
             .split(',')
@@ -152,32 +153,32 @@ pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
             })
             .filter(|host| !host.is_empty())
             .collect();
-        let Some(first) = hosts.first() else {
+        let Some(first_host) = hosts.first() else {
             return Err(CliError::Usage("each node needs at least one host name".to_owned()));
         };
         hosts.iter().try_for_each(|host| check_host(host))?;
         // Replace characters that are unsafe in file names.
-        let name = first.replace([':', '*'], "_");
+        let name = first_host.replace([':', '*'], "_");
         if !args.renew && args.dir.join(format!("{name}.pem")).exists() {
             return Err(CliError::Usage(format!(
-                "a certificate for {first} already exists; use --renew to replace it"
+                "a certificate for {first_host} already exists; use --renew to replace it"
             )));
         }
         let files = authority.issue(&name, &hosts, args.renew)?;
-        issued.push((hosts, files.map(|file| file.to_string_lossy().into_owned())));
+        issued_certificates.push((hosts, files.map(|file| file.to_string_lossy().into_owned())));
     }
-    let authorities = authority.certificate_path();
+    let ca_path = authority.certificate_path();
     if output.json {
-        let nodes: Vec<_> = issued
+        let nodes: Vec<_> = issued_certificates
             .iter()
             .map(|(hosts, [certificate, key])| {
                 json!({"hosts": hosts, "certificate": certificate, "key": key})
             })
             .collect();
-        let authorities = authorities.to_string_lossy();
-        return output.json(&json!({"authorities": authorities, "nodes": nodes}));
+        let ca_path = ca_path.to_string_lossy();
+        return output.json(&json!({"authorities": ca_path, "nodes": nodes}));
     }
-    let rows = issued.iter().map(|(hosts, [certificate, key])| {
+    let rows = issued_certificates.iter().map(|(hosts, [certificate, key])| {
         vec![hosts.join(", "), certificate.clone(), key.clone()]
     });
     output.table(&["node", "certificate", "key"], rows.collect())?;
@@ -190,7 +191,7 @@ pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
          Clients need the CA certificate: curl --cacert, kinfold --ca. Keep {CA_FILE_STEM}.key \
          to issue more certificates. Node certificates are valid for {NODE_CERT_VALIDITY_DAYS} \
          days.",
-        authorities.display()
+        ca_path.display()
     ))
 }
 

@@ -22,10 +22,10 @@ const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Paths of the secret and TLS files of a secure development cluster.
 pub struct DevSecurityFiles {
     dir: PathBuf,
-    secret: PathBuf,
+    secret_path: PathBuf,
     /// Paths of the localhost certificate and private key that all nodes share.
-    certificate: [PathBuf; 2],
-    authorities: PathBuf,
+    certificate_and_key_paths: [PathBuf; 2],
+    ca_path: PathBuf,
 }
 
 /// The credentials that clients need for a secure development cluster.
@@ -34,19 +34,19 @@ pub struct DevCredentials {
     /// Path of a curl config file with the access key and CA, for `curl -K FILE`.
     pub curl_config: PathBuf,
     /// Paths of the access key file and the CA certificate.
-    pub files: [PathBuf; 2],
+    pub key_and_ca_paths: [PathBuf; 2],
 }
 
 impl DevSecurityFiles {
     /// Creates a cluster secret, a CA and a certificate in `dir`, unless they already exist.
     pub fn create(dir: &Path) -> Result<Self, CliError> {
         let authority = CertificateAuthority::open(dir)?;
-        let secret = dir.join("secret");
-        if !secret.exists() {
-            files::create(&secret, &format!("{}\n", new_secret().to_base64()))?;
+        let secret_path = dir.join("secret");
+        if !secret_path.exists() {
+            files::create(&secret_path, &format!("{}\n", new_secret().to_base64()))?;
         }
         let paths = ["pem", "key"].map(|extension| dir.join(format!("localhost.{extension}")));
-        let certificate = if paths.iter().all(|file| file.exists()) {
+        let certificate_and_key_paths = if paths.iter().all(|file| file.exists()) {
             paths
         } else {
             let hosts = ["localhost", "127.0.0.1"].map(str::to_owned);
@@ -54,20 +54,20 @@ impl DevSecurityFiles {
         };
         Ok(DevSecurityFiles {
             dir: dir.to_owned(),
-            secret,
-            certificate,
-            authorities: authority.certificate_path(),
+            secret_path,
+            certificate_and_key_paths,
+            ca_path: authority.certificate_path(),
         })
     }
 
     /// Configures a node to require authentication and TLS with these files.
     pub fn apply(&self, config: &mut Config) {
-        config.access.secret_file = Some(self.secret.clone());
+        config.access.secret_file = Some(self.secret_path.clone());
         config.access.mode = Some(AuthMode::Enforce);
-        let [certificate, key] = self.certificate.clone();
+        let [certificate, key] = self.certificate_and_key_paths.clone();
         config.tls.certificate = Some(certificate);
         config.tls.key = Some(key);
-        config.tls.authorities = Some(self.authorities.clone());
+        config.tls.authorities = Some(self.ca_path.clone());
         config.tls.required = true;
     }
 
@@ -77,12 +77,12 @@ impl DevSecurityFiles {
         self,
         endpoints: &[String],
     ) -> Result<DevCredentials, CliError> {
-        let tls_access = Access::default().with_authorities(&self.authorities)?;
+        let tls_access = Access::default().with_authorities(&self.ca_path)?;
         let key_file = self.dir.join("key");
         if !key_file.exists() {
             let key_client = AccessKeyClient {
                 client: Client::with_access(&endpoints[0], DEFAULT_TIMEOUT, &tls_access)?,
-                secrets: Some(Secrets::read(&self.secret)?),
+                secrets: Some(Secrets::read(&self.secret_path)?),
             };
             let all_permissions = [Grant::full_access().to_string()];
             // A node may accept connections before it is ready, so poll `/readyz`.
@@ -110,16 +110,14 @@ impl DevSecurityFiles {
         let key = read_key(&key_file)?;
         let curl_config = self.dir.join("curl");
         if !curl_config.exists() {
-            let text = format!(
-                "cacert = {:?}\nheader = \"Authorization: Bearer {key}\"\n",
-                self.authorities
-            );
+            let text =
+                format!("cacert = {:?}\nheader = \"Authorization: Bearer {key}\"\n", self.ca_path);
             files::create(&curl_config, &text)?;
         }
         Ok(DevCredentials {
             access: tls_access.with_key(&key)?,
             curl_config,
-            files: [key_file, self.authorities],
+            key_and_ca_paths: [key_file, self.ca_path],
         })
     }
 }

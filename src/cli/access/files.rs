@@ -12,11 +12,11 @@ use kinfold_base::text;
 use crate::cli::error::CliError;
 
 fn write(path: &Path, options: &OpenOptions, text: &str) -> Result<(), CliError> {
-    let written = options.open(path).and_then(|mut file| {
+    let write_result = options.open(path).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
         file.sync_all()
     });
-    written.map_err(|source| CliError::File {
+    write_result.map_err(|source| CliError::File {
         path: path.to_owned(),
         source: match source.kind() {
             io::ErrorKind::AlreadyExists => {

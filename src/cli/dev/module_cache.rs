@@ -16,14 +16,14 @@ const MAX_CACHE_BYTES: u64 = 64 << 20;
 
 /// Symlinks the shared module cache into a new node's data directory.
 pub fn link_into(data_dir: &Path) {
-    let linked =
+    let link_result =
         default_cache_dir().ok_or_else(|| io::Error::other("HOME is not an absolute path"));
-    let linked = linked.and_then(|cache_dir| {
+    let link_result = link_result.and_then(|cache_dir| {
         prepare_cache_dir(&cache_dir)?;
         fs::create_dir_all(data_dir)?;
         symlink(cache_dir, data_dir.join("compiled"))
     });
-    if let Err(error) = linked {
+    if let Err(error) = link_result {
         tracing::debug!(%error, "module cache unavailable; this node will compile its modules");
     }
 }
@@ -31,12 +31,13 @@ pub fn link_into(data_dir: &Path) {
 /// Returns the cache path under `XDG_CACHE_HOME` or `~/.cache`, or `None` if neither is an absolute
 /// path.
 fn default_cache_dir() -> Option<PathBuf> {
-    let absolute = |name| {
+    let absolute_path_from_env = |name| {
         let path = env::var_os(name).map(PathBuf::from);
         path.filter(|path| path.is_absolute())
     };
-    let caches = absolute("XDG_CACHE_HOME").or_else(|| Some(absolute("HOME")?.join(".cache")));
-    Some(caches?.join("kinfold/compiled"))
+    let cache_root = absolute_path_from_env("XDG_CACHE_HOME")
+        .or_else(|| Some(absolute_path_from_env("HOME")?.join(".cache")));
+    Some(cache_root?.join("kinfold/compiled"))
 }
 
 /// Creates the cache directory, checks its ownership, and evicts the oldest files above the size
@@ -60,8 +61,8 @@ fn prepare_cache_dir(cache_dir: &Path) -> io::Result<()> {
     for (_, size, path) in files.into_iter().rev() {
         bytes += size;
         if bytes > MAX_CACHE_BYTES {
-            // An evicted module is recompiled on demand. Ignore errors, because another process may
-            // have deleted the file.
+            // Evict the file; its module is recompiled on demand. Ignore errors, because another
+            // process may have deleted the file.
             let _removed = fs::remove_file(path);
         }
     }
@@ -84,11 +85,11 @@ mod tests {
             file.set_modified(modified).expect("an age");
         }
         prepare_cache_dir(&cache_dir).expect("the directory exists");
-        let remaining = fs::read_dir(&cache_dir).expect("the directory");
-        let mut remaining: Vec<_> =
-            remaining.map(|entry| entry.expect("a file").file_name()).collect();
-        remaining.sort();
-        assert_eq!(remaining, ["0", "1", "2"]);
+        let remaining_files = fs::read_dir(&cache_dir).expect("the directory");
+        let mut remaining_files: Vec<_> =
+            remaining_files.map(|entry| entry.expect("a file").file_name()).collect();
+        remaining_files.sort();
+        assert_eq!(remaining_files, ["0", "1", "2"]);
         assert_eq!(fs::metadata(&cache_dir).expect("metadata").mode() & 0o777, 0o700);
     }
 }

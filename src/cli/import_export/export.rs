@@ -95,12 +95,15 @@ impl ExportSource<'_> {
             );
             retry_with_backoff(|| call_dynamodb(&self.client, "Scan", &body)).await?
         } else {
-            let list = Request::get(format!("{}/items", table_path(table))).query("limit", "1000");
-            let list = next
-                .iter()
-                .fold(list, |list, cursor| list.query("cursor", cursor.trim_matches('"')));
-            retry_with_backoff(|| async { expect_success(self.client.send(list.clone()).await?) })
-                .await?
+            let scan_request =
+                Request::get(format!("{}/items", table_path(table))).query("limit", "1000");
+            let scan_request = next.iter().fold(scan_request, |scan_request, cursor| {
+                scan_request.query("cursor", cursor.trim_matches('"'))
+            });
+            retry_with_backoff(|| async {
+                expect_success(self.client.send(scan_request.clone()).await?)
+            })
+            .await?
         };
         let ScanPage { items, next } = reply.json()?;
         let records = items.iter().map(|item| {
@@ -120,30 +123,33 @@ impl ExportSource<'_> {
     /// such as its ETag and context.
     fn record_from_listed_item(&self, item: &str) -> Result<Record, String> {
         type JsonFields<'j> = BTreeMap<String, &'j RawValue>;
-        let mut listed: JsonFields<'_> = serde_json::from_str(item).map_err(|x| x.to_string())?;
-        let key = listed.get("partition_key").map_or("with a binary key", |key| key.get());
-        if !listed.contains_key("value") && !listed.contains_key("value_base64") {
+        let mut item_fields: JsonFields<'_> =
+            serde_json::from_str(item).map_err(|x| x.to_string())?;
+        let key = item_fields.get("partition_key").map_or("with a binary key", |key| key.get());
+        if !item_fields.contains_key("value") && !item_fields.contains_key("value_base64") {
             return Err(format!("the item {key} has unresolved siblings; resolve them first"));
         }
         if self.args.partition_key.is_none() {
             let exported_fields = ["partition_key", "sort_key", "value", "content_type", "expires"];
-            listed.retain(|name, _| exported_fields.contains(&name.trim_end_matches("_base64")));
+            item_fields
+                .retain(|name, _| exported_fields.contains(&name.trim_end_matches("_base64")));
         } else {
-            let value = listed.get("value").and_then(|x| serde_json::from_str(x.get()).ok());
+            let value = item_fields.get("value").and_then(|x| serde_json::from_str(x.get()).ok());
             let not_an_object =
                 || format!("the item {key} is not a JSON object; omit --partition-key");
             let mut value: JsonFields<'_> = value.ok_or_else(not_an_object)?;
             let fields = self.args.partition_key.iter().chain(&self.args.sort_key);
             for (field, name) in fields.zip(["partition_key", "sort_key"]) {
-                let key = listed
+                let key = item_fields
                     .get(name)
                     .ok_or_else(|| format!("the item {key} has no text value for {name}"))?;
                 value.entry(field.clone()).or_insert(key);
             }
-            listed = value;
+            item_fields = value;
         }
-        // Replacing line breaks is safe, because JSON strings cannot contain them unescaped.
-        let json = serde_json::to_string(&listed).map_err(|x| x.to_string())?;
+        // Put the item on one line by replacing line breaks with spaces. This is safe because JSON
+        // strings cannot contain unescaped line breaks.
+        let json = serde_json::to_string(&item_fields).map_err(|x| x.to_string())?;
         Ok(Record::Json(json.replace(['\r', '\n'], " ")))
     }
 
@@ -151,11 +157,11 @@ impl ExportSource<'_> {
     async fn collect_columns(&self) -> Result<Vec<String>, CliError> {
         let (mut names, mut next) = (BTreeSet::new(), None);
         loop {
-            let (records, after) = self.fetch_page(next.as_deref()).await?;
+            let (records, following_cursor) = self.fetch_page(next.as_deref()).await?;
             for record in records {
                 names.extend(record.into_attributes().map_err(usage_error)?.into_keys());
             }
-            next = after;
+            next = following_cursor;
             if next.is_none() {
                 return Ok(names.into_iter().collect());
             }
@@ -211,16 +217,16 @@ fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
 
 /// Creates the directory layout of a DynamoDB export and returns the path of its data file.
 async fn create_export_dir(source: &ExportSource<'_>) -> Result<PathBuf, CliError> {
-    let (data, description_path) =
+    let (data_dir, description_path) =
         (source.args.path.join("data"), source.args.path.join("describe-table.json"));
-    std::fs::create_dir_all(&data).map_err(file_error(&data))?;
+    std::fs::create_dir_all(&data_dir).map_err(file_error(&data_dir))?;
     if source.is_dynamodb {
         let body = json!({"TableName": source.args.table}).to_string();
         let table: Value = call_dynamodb(&source.client, "DescribeTable", &body).await?.json()?;
         std::fs::write(&description_path, format!("{table:#}\n"))
             .map_err(file_error(&description_path))?;
     }
-    Ok(data.join("items.json.gz"))
+    Ok(data_dir.join("items.json.gz"))
 }
 
 /// Determines the output format from `--format`, the file extension and the table type.
@@ -250,7 +256,10 @@ fn load_checkpoint(
         path: args.path.components().as_path().with_added_extension("export"),
         task: json!([format!("{args:?}"), table]),
     };
-    let state = match checkpoint.read().and_then(|saved| serde_json::from_value(saved).ok()) {
+    let state = match checkpoint
+        .read()
+        .and_then(|saved_progress| serde_json::from_value(saved_progress).ok())
+    {
         Some(state) if args.path.exists() => state,
         _ if args.path.exists() => {
             return Err(usage_error(format_args!(
@@ -263,8 +272,8 @@ fn load_checkpoint(
     Ok((checkpoint, state))
 }
 
-pub async fn run(common: &GlobalArgs, args: ExportArgs) -> Result<(), CliError> {
-    let (output, client) = (common.output(), common.client()?);
+pub async fn run(global_args: &GlobalArgs, args: ExportArgs) -> Result<(), CliError> {
+    let (output, client) = (global_args.output(), global_args.client()?);
     let table: Value = expect_success(client.get(&table_path(&args.table)).await?)?.json()?;
     let (args, is_dynamodb) = (&args, table["api"] == "dynamodb");
     let source = ExportSource { client, args, is_dynamodb };

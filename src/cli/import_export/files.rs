@@ -19,7 +19,8 @@ use crate::cli::error::CliError;
 
 /// Maximum length of an input line, in bytes. Fits the largest possible value in base64.
 const MAX_LINE_BYTES: u64 = 24 << 20;
-/// Files larger than this many bytes are not probed for a table description.
+/// Size limit in bytes for checking whether an input file holds `aws dynamodb describe-table`
+/// output. Larger files are not checked.
 const MAX_DESCRIPTION_BYTES: u64 = 1 << 20;
 
 /// One imported or exported item.
@@ -69,8 +70,8 @@ fn extension(path: &Path) -> String {
 }
 
 impl InputFiles {
-    /// Returns the file at `path`, or all data files under it, sorted by name, if it is a
-    /// directory.
+    /// Returns `path` itself if it is a file. If `path` is a directory, returns all data files
+    /// under it, sorted by name.
     pub fn discover(path: &Path) -> Result<Self, CliError> {
         let mut files = InputFiles { paths: Vec::new(), description: None };
         match std::fs::metadata(path).map_err(file_error(path))? {
@@ -139,8 +140,8 @@ fn open(path: &Path) -> Result<Box<dyn BufRead>, CliError> {
 /// An iterator over line numbers, each with a record or a parse error.
 pub type Records = Box<dyn Iterator<Item = (u64, Result<Record, String>)>>;
 
-/// Returns the records of a file. Without `format`, CSV is detected by file extension, and the JSON
-/// dialect per line.
+/// Returns the records of a file. If `format` is `None`, detects CSV by the file extension, and
+/// detects DynamoDB JSON or plain JSON for each line.
 pub fn read_records(path: &Path, format: Option<FileFormat>) -> Result<Records, CliError> {
     let mut file = open(path)?;
     if format.map_or(["csv", "tsv"].contains(&&*extension(path)), |value| value == FileFormat::Csv)
@@ -190,50 +191,61 @@ fn parse_json_line(line: &str, format: Option<FileFormat>) -> Result<Record, Str
 /// Returns the records of a CSV file. As on AWS, every cell is a string and empty cells are
 /// omitted.
 fn read_csv_records(mut file: Box<dyn BufRead>) -> Result<Records, String> {
-    let first = file.fill_buf().map_err(|error| error.to_string())?;
-    let first =
-        first.trim_ascii_start().split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default();
+    let first_line = file.fill_buf().map_err(|error| error.to_string())?;
+    let first_line = first_line
+        .trim_ascii_start()
+        .split(|byte| b"\r\n".contains(byte))
+        .next()
+        .unwrap_or_default();
     // Ignore quoted text when detecting the delimiter.
-    let unquoted_bytes = || first.split(|byte| *byte == b'"').step_by(2).flatten();
+    let unquoted_bytes = || first_line.split(|byte| *byte == b'"').step_by(2).flatten();
     let separator = b"|\t;,"
         .iter()
         .max_by_key(|candidate| unquoted_bytes().filter(|byte| byte == candidate).count());
     // Excel may declare the delimiter in a leading `sep=` line.
-    let sep_lines = usize::from(first.starts_with(b"sep="));
+    let sep_lines = usize::from(first_line.starts_with(b"sep="));
     let mut reader = csv::ReaderBuilder::new();
     reader.delimiter(*separator.unwrap_or(&b',')).has_headers(false).flexible(true);
     let is_empty = |row: &csv::StringRecord| row.iter().all(|cell| cell.trim().is_empty());
     let rows = reader.from_reader(file).into_records().skip(sep_lines);
     let mut rows = rows.filter(move |row| !row.as_ref().is_ok_and(is_empty));
     let encoding_error = |error: csv::Error| format!("{error}; save the file as UTF-8");
-    let names = rows.next().transpose().map_err(encoding_error)?.unwrap_or_default();
+    let column_names = rows.next().transpose().map_err(encoding_error)?.unwrap_or_default();
     // If the header has a space after each delimiter, strip that space from data rows too.
-    let is_spaced = names.len() > 1 && names.iter().skip(1).all(|name| name.starts_with(' '));
-    let names: Vec<String> = names.iter().map(|name| name.trim().to_owned()).collect();
-    if let Some(duplicate) = (0..names.len()).find(|candidate| {
-        !names[*candidate].is_empty() && names[..*candidate].contains(&names[*candidate])
+    let has_space_after_delimiter =
+        column_names.len() > 1 && column_names.iter().skip(1).all(|name| name.starts_with(' '));
+    let column_names: Vec<String> =
+        column_names.iter().map(|name| name.trim().to_owned()).collect();
+    if let Some(duplicate_index) = (0..column_names.len()).find(|candidate| {
+        !column_names[*candidate].is_empty()
+            && column_names[..*candidate].contains(&column_names[*candidate])
     }) {
         return Err(format!(
             "duplicate column name {:?}; rename one of the columns",
-            names[duplicate]
+            column_names[duplicate_index]
         ));
     }
-    let item = move |row: csv::StringRecord| {
-        let cells =
-            row.iter().map(|cell| cell.strip_prefix(' ').filter(|_| is_spaced).unwrap_or(cell));
+    let row_to_record = move |row: csv::StringRecord| {
+        let cells = row.iter().map(|cell| {
+            cell.strip_prefix(' ').filter(|_| has_space_after_delimiter).unwrap_or(cell)
+        });
         let cells = cells.enumerate().filter(|(_, cell)| !cell.is_empty());
-        let cells =
-            cells.map(|(index, cell)| match names.get(index).filter(|name| !name.is_empty()) {
+        let cells = cells.map(|(index, cell)| {
+            match column_names.get(index).filter(|name| !name.is_empty()) {
                 Some(name) => Ok((name.clone(), Value::String(cell.to_owned()))),
                 None => Err(format!(
                     "column {} has no name; the first line must name all columns",
                     index + 1
                 )),
-            });
+            }
+        });
         cells.collect::<Result<_, _>>().map(Record::Attributes)
     };
     Ok(Box::new(rows.map(move |row| {
         let position = row.as_ref().map_or_else(csv::Error::position, csv::StringRecord::position);
-        (position.map_or(0, csv::Position::line), row.map_err(encoding_error).and_then(&item))
+        (
+            position.map_or(0, csv::Position::line),
+            row.map_err(encoding_error).and_then(&row_to_record),
+        )
     })))
 }

@@ -26,8 +26,8 @@ use crate::cli::GlobalArgs;
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{array_field, cell};
 
-/// Maximum number of items in flight between two checkpoints. Enough to fill a node's group
-/// commits, and a quarter of its request limit.
+/// Maximum number of items written concurrently between two import checkpoints. Enough to fill a
+/// node's group commits, but only a quarter of the node's request limit.
 const MAX_ITEMS_PER_ROUND: usize = 1_000;
 const MAX_BYTES_PER_ROUND: usize = 8 << 20;
 /// Items per request. This is DynamoDB's `BatchWriteItem` limit.
@@ -78,37 +78,39 @@ enum ImportTarget {
     Native(Vec<String>),
 }
 
-/// An item ready to be sent: its key, for duplicate detection, and its request JSON.
+/// An item ready to be sent: its primary key (to detect duplicates) and the JSON of its write
+/// request.
 type PreparedItem = (String, String);
 
 /// Converts a key attribute to the type that the schema declares, because CSV files only contain
 /// strings.
 fn coerce_key(key: &KeyAttribute, value: &Attribute) -> Result<Attribute, String> {
     let text = plain_json::to_text(value);
-    let typed = match &*key.type_name {
+    let coerced_value = match &*key.type_name {
         "N" => text.trim().parse().map(Attribute::Number).ok(),
         "B" => json::decode_base64(text.trim()).map(Attribute::Binary).ok(),
         _ => matches!(value, Attribute::String(_) | Attribute::Number(_))
             .then_some(Attribute::String(text.clone())),
     };
-    typed.ok_or_else(|| format!("{} is {text}, but the key type is {}", key.name, key.type_name))
+    coerced_value
+        .ok_or_else(|| format!("{} is {text}, but the key type is {}", key.name, key.type_name))
 }
 
-fn missing_key_error<'n>(name: &str, present: impl Iterator<Item = &'n String>) -> String {
-    let present: Vec<&str> = present.map(String::as_str).take(20).collect();
-    format!("the item is missing the key {name:?}; it has {present:?}")
+fn missing_key_error<'n>(name: &str, present_names: impl Iterator<Item = &'n String>) -> String {
+    let present_names: Vec<&str> = present_names.map(String::as_str).take(20).collect();
+    format!("the item is missing the key {name:?}; it has {present_names:?}")
 }
 
 impl ImportTarget {
     fn prepare_item(&self, record: Record, args: &ImportArgs) -> Result<PreparedItem, String> {
         let fields = match self {
-            ImportTarget::DynamoDb(shape) => return Self::prepare_dynamodb_item(shape, record),
+            ImportTarget::DynamoDb(schema) => return Self::prepare_dynamodb_item(schema, record),
             ImportTarget::Native(fields) => fields,
         };
         let json = record.into_json();
         let members: BTreeMap<String, &RawValue> =
             serde_json::from_str(&json).map_err(|error| error.to_string())?;
-        let mut request = BTreeMap::from([("table", plain_json::quoted(&args.table))]);
+        let mut request = BTreeMap::from([("table", plain_json::quote_json_string(&args.table))]);
         for (field, name) in fields.iter().zip(["partition_key", "sort_key"]) {
             let key =
                 members.get(field).ok_or_else(|| missing_key_error(field, members.keys()))?.get();
@@ -116,7 +118,7 @@ impl ImportTarget {
                 name,
                 match key.as_bytes() {
                     [b'"', _, _, ..] => key.to_owned(),
-                    [b'-' | b'0'..=b'9', ..] => plain_json::quoted(key),
+                    [b'-' | b'0'..=b'9', ..] => plain_json::quote_json_string(key),
                     _ => {
                         return Err(format!(
                             "{field} is {key}; a key must be a number or a non-empty string"
@@ -127,10 +129,10 @@ impl ImportTarget {
         }
         let keys = ["partition_key", "partition_key_base64", "sort_key", "sort_key_base64"];
         if fields.is_empty() {
-            let listed =
+            let copied_fields =
                 keys.into_iter().chain(["value", "value_base64", "content_type", "expires"]);
             request.extend(
-                listed.filter_map(|name| Some((name, members.get(name)?.get().to_owned()))),
+                copied_fields.filter_map(|name| Some((name, members.get(name)?.get().to_owned()))),
             );
         } else {
             request.insert("value", json.clone());
@@ -147,9 +149,10 @@ impl ImportTarget {
         Ok((key.join(","), members.collect::<Vec<_>>().join(",")))
     }
 
-    fn prepare_dynamodb_item(shape: &ItemSchema, record: Record) -> Result<PreparedItem, String> {
+    fn prepare_dynamodb_item(schema: &ItemSchema, record: Record) -> Result<PreparedItem, String> {
         let mut item = record.into_attributes()?;
-        for key in shape.keys.iter().chain(shape.indexes.iter().flat_map(|entry| entry.keys.iter()))
+        for key in
+            schema.keys.iter().chain(schema.indexes.iter().flat_map(|entry| entry.keys.iter()))
         {
             if let Some(value) =
                 item.get_mut(&key.name).filter(|entry| entry.type_name() != key.type_name)
@@ -158,7 +161,7 @@ impl ImportTarget {
             }
         }
         let mut keys = Vec::new();
-        for (key, max_bytes) in shape.keys.iter().zip(MAX_KEY_BYTES) {
+        for (key, max_bytes) in schema.keys.iter().zip(MAX_KEY_BYTES) {
             let value =
                 item.get(&key.name).ok_or_else(|| missing_key_error(&key.name, item.keys()))?;
             if !(1..=max_bytes).contains(&value.size()) {
@@ -166,7 +169,7 @@ impl ImportTarget {
             }
             keys.push(plain_json::to_text(value));
         }
-        shape.validate_index_keys(&item, None).map_err(kinfold_dynamodb::error_message)?;
+        schema.validate_index_keys(&item, None).map_err(kinfold_dynamodb::error_message)?;
         match size_of_item(&item) {
             0..=MAX_ITEM_BYTES if !item.contains_key("") => {
                 Ok((format!("{keys:?}"), json::serialize_item(&item)))
@@ -186,8 +189,8 @@ impl ImportTarget {
             match files::read_records(path, args.format) {
                 Err(error) => Box::new([Err(error)].into_iter()),
                 Ok(records) => Box::new(records.map(move |(line, record)| {
-                    let prepared = record.and_then(|record| self.prepare_item(record, args));
-                    prepared.map_err(|reason| {
+                    let prepared_item = record.and_then(|record| self.prepare_item(record, args));
+                    prepared_item.map_err(|reason| {
                         usage_error(format_args!("{}, line {line}: {reason}", path.display()))
                     })
                 })),
@@ -217,28 +220,29 @@ fn create_table_request(name: &str, table_description: &Value) -> String {
     request.to_string()
 }
 
-/// Looks up the target table, first creating it from the description if it is missing. Also returns
-/// whether it was created.
+/// Looks up the import's target table, first creating the table from `table_description` if it is
+/// missing. The returned flag is true if the table was created.
 async fn resolve_target(
     client: &Client,
     args: &ImportArgs,
     table_description: Option<&Value>,
 ) -> Result<(ImportTarget, bool), CliError> {
     let mut reply = client.get(&table_path(&args.table)).await?;
-    let to_create = table_description.filter(|_| reply.status == StatusCode::NOT_FOUND);
-    if let Some(table_description) = to_create {
+    let missing_table_description =
+        table_description.filter(|_| reply.status == StatusCode::NOT_FOUND);
+    if let Some(table_description) = missing_table_description {
         call_dynamodb(client, "CreateTable", &create_table_request(&args.table, table_description))
             .await?;
         reply = client.get(&table_path(&args.table)).await?;
     }
     let mut table: Value = expect_success(reply)?.json()?;
-    if let Ok(shape) = serde_json::from_value(table["schema"]["shape"].take()) {
+    if let Ok(schema) = serde_json::from_value(table["schema"]["shape"].take()) {
         return if args.partition_key.is_some() || args.operations {
             Err(usage_error(
                 "a DynamoDB API table defines its own keys and does not accept operations",
             ))
         } else {
-            Ok((ImportTarget::DynamoDb(shape), to_create.is_some()))
+            Ok((ImportTarget::DynamoDb(schema), missing_table_description.is_some()))
         };
     }
     let mut fields: Vec<String> =
@@ -280,9 +284,10 @@ async fn send_batch(
         let response: Value = call_dynamodb(client, "BatchWriteItem", &body).await?.json()?;
         return match array_field(&response["UnprocessedItems"], table).len() {
             0 => Ok(()),
-            unprocessed => {
-                Err(retryable_error("unprocessed", format!("{unprocessed} items were not written")))
-            }
+            unprocessed_count => Err(retryable_error(
+                "unprocessed",
+                format!("{unprocessed_count} items were not written"),
+            )),
         };
     }
     let request = Request::post("/v1/batch", format!("{{\"requests\":[{requests}]}}"));
@@ -291,12 +296,12 @@ async fn send_batch(
         return expect_success(reply).map(drop);
     }
     let response: Value = reply.json()?;
-    let failed =
+    let failed_response =
         array_field(&response, "answers").iter().find(|response| response["code"].is_string());
-    Err(CliError::from_problem(failed.unwrap_or(&response)))
+    Err(CliError::from_problem(failed_response.unwrap_or(&response)))
 }
 
-/// Writes the items of one round as concurrent batches.
+/// Writes the items between two checkpoints (one round) as concurrent batches.
 async fn write_round(
     client: &Client,
     args: &ImportArgs,
@@ -319,21 +324,26 @@ async fn write_round(
     tasks.join_all().await.into_iter().collect()
 }
 
-/// Returns the checkpoint of this import. Changing an argument or an input file invalidates it.
-fn import_checkpoint(common: &GlobalArgs, args: &ImportArgs, files: &InputFiles) -> Checkpoint {
+/// Returns the checkpoint for resuming this import. Changing an argument or an input file
+/// invalidates the checkpoint.
+fn import_checkpoint(
+    global_args: &GlobalArgs,
+    args: &ImportArgs,
+    files: &InputFiles,
+) -> Checkpoint {
     let state = |path| {
         std::fs::metadata(path).ok().map(|metadata| (metadata.len(), metadata.modified().ok()))
     };
     let states: Vec<_> = files.paths.iter().map(state).collect();
-    let task = format!("{} {args:?} {states:?}", common.endpoint);
+    let task = format!("{} {args:?} {states:?}", global_args.endpoint);
     Checkpoint {
         path: format!("{:.200}.import", args.table).into(),
         task: json!(Digest::of(task.as_bytes()).to_string()),
     }
 }
 
-pub async fn run(common: &GlobalArgs, args: ImportArgs) -> Result<(), CliError> {
-    let (output, client) = (common.output(), common.client()?);
+pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliError> {
+    let (output, client) = (global_args.output(), global_args.client()?);
     let mut files = InputFiles::discover(&args.path)?;
     if let Some(path) = &args.description {
         let not_a_description =
@@ -341,15 +351,15 @@ pub async fn run(common: &GlobalArgs, args: ImportArgs) -> Result<(), CliError> 
         files.description =
             Some(files::read_table_description(path).ok_or_else(not_a_description)?);
     }
-    let (target, is_new) = resolve_target(&client, &args, files.description.as_ref()).await?;
+    let (target, is_new_table) = resolve_target(&client, &args, files.description.as_ref()).await?;
     let bar = progress_bar(&output, "checking", None);
     bar.wrap_iter(target.items(&files, &args)).try_for_each(|item| item.map(drop))?;
     let total = bar.position();
     bar.finish_and_clear();
-    let checkpoint = import_checkpoint(common, &args, &files);
-    let saved = checkpoint.read().filter(|_| !is_new).unwrap_or_default();
-    let already_imported = saved["items"].as_u64().unwrap_or(0);
-    let run = saved["run"]
+    let checkpoint = import_checkpoint(global_args, &args, &files);
+    let saved_progress = checkpoint.read().filter(|_| !is_new_table).unwrap_or_default();
+    let already_imported = saved_progress["items"].as_u64().unwrap_or(0);
+    let run = saved_progress["run"]
         .as_u64()
         .unwrap_or_else(|| kinfold_base::clock::SeededRng::from_system().next_u64());
     let bar = progress_bar(&output, "writing", Some(total)).with_position(already_imported);
@@ -358,7 +368,8 @@ pub async fn run(common: &GlobalArgs, args: ImportArgs) -> Result<(), CliError> 
         checkpoint.write(json!({"items": bar.position(), "run": run}))?;
         let (mut round, mut keys, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
         while round.len() < MAX_ITEMS_PER_ROUND && bytes < MAX_BYTES_PER_ROUND {
-            // End the round at a duplicate key, so that the later item is written last.
+            // End this round of concurrent writes at a repeated item key, so that the later item is
+            // written last.
             let has_new_key = |item: &Result<PreparedItem, _>| {
                 !item.as_ref().is_ok_and(|(key, _)| keys.contains(key))
             };
@@ -376,7 +387,7 @@ pub async fn run(common: &GlobalArgs, args: ImportArgs) -> Result<(), CliError> 
     checkpoint.remove()?;
     if output.json {
         output
-            .json(&json!({"table": args.table, "items": total, "before": already_imported, "created": is_new}))
+            .json(&json!({"table": args.table, "items": total, "before": already_imported, "created": is_new_table}))
     } else {
         output.line(&format!("{total} items were written to {}", args.table))
     }

@@ -137,7 +137,8 @@ impl Checkpoint {
     }
 }
 
-/// Shows on a terminal how many items are done, of so many if that is known.
+/// Returns a terminal progress bar that counts items, out of `total` if the total is known. Hidden
+/// with `--json`.
 fn progress_bar(output: &Output, message: &'static str, total: Option<u64>) -> ProgressBar {
     let target =
         if output.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };

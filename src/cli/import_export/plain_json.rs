@@ -43,27 +43,30 @@ fn parse_value(json: &str, depth: usize) -> Result<Value, String> {
     })
 }
 
-pub fn quoted(text: &str) -> String {
+pub fn quote_json_string(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
 /// Formats DynamoDB attributes as a plain JSON object.
 pub fn format_item(item: &Attributes) -> String {
-    let elements =
-        item.iter().map(|(name, value)| format!("{}:{}", quoted(name), format_value(value)));
+    let elements = item
+        .iter()
+        .map(|(name, value)| format!("{}:{}", quote_json_string(name), format_value(value)));
     format!("{{{}}}", elements.collect::<Vec<_>>().join(","))
 }
 
 fn format_value(value: &Value) -> String {
     let elements: Vec<String> = match value {
-        Value::String(_) | Value::Binary(_) => return quoted(&to_text(value)),
+        Value::String(_) | Value::Binary(_) => return quote_json_string(&to_text(value)),
         Value::Number(number) => return number.to_string(),
         Value::Boolean(flag) => return flag.to_string(),
         Value::Null => return "null".to_owned(),
         Value::Map(map) => return format_item(map),
-        Value::StringSet(set) => set.iter().map(|text| quoted(text)).collect(),
+        Value::StringSet(set) => set.iter().map(|text| quote_json_string(text)).collect(),
         Value::NumberSet(set) => set.iter().map(ToString::to_string).collect(),
-        Value::BinarySet(set) => set.iter().map(|bytes| quoted(&STANDARD.encode(bytes))).collect(),
+        Value::BinarySet(set) => {
+            set.iter().map(|bytes| quote_json_string(&STANDARD.encode(bytes))).collect()
+        }
         Value::List(list) => list.iter().map(format_value).collect(),
     };
     format!("[{}]", elements.join(","))

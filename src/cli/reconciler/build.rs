@@ -84,28 +84,28 @@ struct Package {
     target_dir: PathBuf,
 }
 
-pub fn run(common: &GlobalArgs, args: &BuildArgs) -> Result<(), CliError> {
-    let built = build(args).map_err(CliError::from)?;
-    let output = common.output();
+pub fn run(global_args: &GlobalArgs, args: &BuildArgs) -> Result<(), CliError> {
+    let built_module = build(args).map_err(CliError::from)?;
+    let output = global_args.output();
     if output.json {
         return output.json(&json!({
-            "name": built.name,
-            "path": built.path.display().to_string(),
-            "size_bytes": built.size_bytes,
-            "digest": built.digest,
-            "kind": built.kind,
-            "summary": built.summary,
+            "name": built_module.name,
+            "path": built_module.path.display().to_string(),
+            "size_bytes": built_module.size_bytes,
+            "digest": built_module.digest,
+            "kind": built_module.kind,
+            "summary": built_module.summary,
         }));
     }
-    let digest = built.digest.trim_start_matches("sha256:");
+    let digest = built_module.digest.trim_start_matches("sha256:");
     output.line(&format!(
         "{file}: {kind}, {size} bytes, {digest}, imports nothing\n  “{summary}”\n\
          next: kinfold reconciler check {file}",
-        file = built.path.display(),
-        kind = built.kind,
-        size = built.size_bytes,
+        file = built_module.path.display(),
+        kind = built_module.kind,
+        size = built_module.size_bytes,
         digest = &digest[..SHORT_DIGEST_CHARS.min(digest.len())],
-        summary = built.summary,
+        summary = built_module.summary,
     ))
 }
 
@@ -132,14 +132,14 @@ fn build(args: &BuildArgs) -> Result<BuiltModule, BuildError> {
     // Find the toolchain first, because a missing compiler is the most useful error to report.
     let toolchain = toolchain::find(&dir)?;
     let package = read_package_metadata(&toolchain, &dir)?;
-    let core = compile(&toolchain, &package, &dir, &args.cargo)?;
-    let core = fs::read(&core).map_err(io_error(&core))?;
+    let core_module = compile(&toolchain, &package, &dir, &args.cargo)?;
+    let core_module = fs::read(&core_module).map_err(io_error(&core_module))?;
 
     let sandbox = Sandbox::new(SandboxLimits::default(), None)?;
-    let invalid = |source| BuildError::Invalid { name: package.name.clone(), source };
-    let component = sandbox.encode(&core).map_err(invalid)?;
+    let invalid_module_error = |source| BuildError::Invalid { name: package.name.clone(), source };
+    let component = sandbox.encode(&core_module).map_err(invalid_module_error)?;
     // Validate the module as a node does on upload, so that errors show up at build time.
-    let loaded = sandbox.prepare(&component).map_err(invalid)?;
+    let loaded_module = sandbox.prepare(&component).map_err(invalid_module_error)?;
     for path in private_paths(&toolchain, &package, &dir) {
         if contains_bytes(&component, path.as_bytes()) {
             return Err(BuildError::Path { path });
@@ -156,10 +156,10 @@ fn build(args: &BuildArgs) -> Result<BuiltModule, BuildError> {
     write_atomically(&path, &component, 0o644)?;
     Ok(BuiltModule {
         name: package.name,
-        size_bytes: loaded.size_bytes(),
-        digest: loaded.digest().to_string(),
-        kind: loaded.kind().display_name(),
-        summary: loaded.description().summary.clone(),
+        size_bytes: loaded_module.size_bytes(),
+        digest: loaded_module.digest().to_string(),
+        kind: loaded_module.kind().display_name(),
+        summary: loaded_module.description().summary.clone(),
         path,
     })
 }
@@ -194,16 +194,16 @@ fn read_package_metadata(toolchain: &Toolchain, dir: &Path) -> Result<Package, B
     let metadata: Value = serde_json::from_slice(&output.stdout)
         .map_err(|error| metadata_error(error.to_string()))?;
     let manifest = dir.join("Cargo.toml");
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let package = list(&metadata["packages"])
+    let as_array = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    let package = as_array(&metadata["packages"])
         .into_iter()
         .find(|package| package["manifest_path"].as_str().map(Path::new) == Some(&manifest))
         .ok_or_else(|| metadata_error("the manifest defines no package".to_owned()))?;
     let name = package["name"].as_str().unwrap_or_default().to_owned();
     let is_cdylib = |target: &Value| {
-        list(&target["crate_types"]).iter().any(|crate_type| crate_type == "cdylib")
+        as_array(&target["crate_types"]).iter().any(|crate_type| crate_type == "cdylib")
     };
-    if !list(&package["targets"]).iter().any(is_cdylib) {
+    if !as_array(&package["targets"]).iter().any(is_cdylib) {
         return Err(BuildError::NoCdylib { name });
     }
     let target_dir = metadata["target_directory"].as_str().unwrap_or_default();
@@ -214,14 +214,14 @@ fn read_package_metadata(toolchain: &Toolchain, dir: &Path) -> Result<Package, B
 /// `RUSTFLAGS` would override the crate's own flags. The script is identical across builds, so that
 /// cargo does not see a new compiler and rebuild.
 fn write_rustc_wrapper(toolchain: &Toolchain, package: &Package) -> Result<PathBuf, BuildError> {
-    let quoted = |text: &str| format!("'{}'", text.replace('\'', "'\\''"));
+    let shell_quote = |text: &str| format!("'{}'", text.replace('\'', "'\\''"));
     let outer_wrapper = std::env::var("RUSTC_WRAPPER").unwrap_or_default();
     let outer_wrapper = match outer_wrapper.as_str() {
         "" => String::new(),
-        other => format!("{} ", quoted(other)),
+        other => format!("{} ", shell_quote(other)),
     };
     let remap_args = remap_flags(global_remaps(toolchain));
-    let remap_args: Vec<String> = remap_args.iter().map(|flag| quoted(flag)).collect();
+    let remap_args: Vec<String> = remap_args.iter().map(|flag| shell_quote(flag)).collect();
     let text = format!("#!/bin/sh\nexec {outer_wrapper}\"$@\" {}\n", remap_args.join(" "));
     let path = package.target_dir.join("kinfold-rustc");
     if fs::read(&path).ok().as_deref() != Some(text.as_bytes()) {
@@ -252,7 +252,7 @@ fn compile(
         .current_dir(dir)
         .stdin(Stdio::null())
         .stdout(Stdio::piped());
-    let failed = || BuildError::Cargo { name: package.name.clone() };
+    let cargo_error = || BuildError::Cargo { name: package.name.clone() };
     let mut child = command.spawn().map_err(io_error(&toolchain.cargo))?;
     let mut wasm_path = None;
     if let Some(stdout) = child.stdout.take() {
@@ -266,9 +266,9 @@ fn compile(
     }
     let status = child.wait().map_err(io_error(&toolchain.cargo))?;
     if !status.success() {
-        return Err(failed());
+        return Err(cargo_error());
     }
-    wasm_path.ok_or_else(failed)
+    wasm_path.ok_or_else(cargo_error)
 }
 
 /// Returns the `.wasm` path from a cargo JSON message, or `None` if the message is not this crate's
@@ -286,8 +286,8 @@ fn wasm_artifact(message: &Value, manifest: &Path) -> Option<PathBuf> {
 /// A local directory and the path that replaces it in the compiled module.
 type PathRemap = (PathBuf, String);
 
-/// Returns the path remappings for all crates in the build. They do not depend on the crate, so
-/// builds that share a target directory can share artifacts.
+/// Returns the rustc path remappings that apply to every crate in the build. The remappings are the
+/// same for all module crates, so builds that share a target directory can share artifacts.
 fn global_remaps(toolchain: &Toolchain) -> Vec<PathRemap> {
     let home = std::env::var_os("HOME").map(PathBuf::from);
     let home = home.map(|home| (home, "/home".to_owned()));

@@ -17,16 +17,16 @@ pub struct DeleteArgs {
     yes: bool,
 }
 
-pub async fn run(common: &GlobalArgs, args: DeleteArgs) -> Result<(), CliError> {
+pub async fn run(global_args: &GlobalArgs, args: DeleteArgs) -> Result<(), CliError> {
     let name = &args.name;
     if !args.yes {
         return Err(CliError::Usage(format!(
             "deleting {name} deletes every version of it; add --yes to confirm"
         )));
     }
-    let output = common.output();
+    let output = global_args.output();
     let request = Request::delete(reconciler_path(name)).query("confirm", name);
-    expect_success(common.client()?.send(request).await?)?;
+    expect_success(global_args.client()?.send(request).await?)?;
     if output.json {
         output.json(&json!({ "deleted": name }))
     } else {

@@ -30,8 +30,8 @@ Examples:
 
 Exit codes: 0 no differences, 7 an item differs, fails or cannot be read.";
 
-/// How long the response stream may be silent. Once both modules are compiled, the node reports
-/// progress several times per second.
+/// Maximum time without data on the dry run's response stream. Once the current and candidate
+/// modules are compiled, the node reports progress several times per second.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of lines printed per value.
 const MAX_VALUE_LINES: usize = 24;
@@ -71,9 +71,9 @@ impl ModuleRef {
     }
 }
 
-pub async fn run(common: &GlobalArgs, args: DryRunArgs) -> Result<(), CliError> {
-    let output = common.output();
-    let client = common.client()?;
+pub async fn run(global_args: &GlobalArgs, args: DryRunArgs) -> Result<(), CliError> {
+    let output = global_args.output();
+    let client = global_args.client()?;
     let path = format!("/v1/tables/{}/dry-run", segment(args.table.as_bytes()));
     let module_label = args.module.clone();
     let mut body = json!({});
@@ -196,9 +196,9 @@ pub fn expect_change_applied(output: &Output, reply: Reply) -> Result<Reply, Cli
 
 fn print_report(output: &Output, report: &Value, module_label: &str) -> Result<(), CliError> {
     let candidate = &report["candidate"];
-    let stored = if candidate["stored"] == true { "" } else { ", not stored" };
+    let not_stored_suffix = if candidate["stored"] == true { "" } else { ", not stored" };
     output.line(&format!(
-        "candidate  {module_label} {} ({}{stored}): {}",
+        "candidate  {module_label} {} ({}{not_stored_suffix}): {}",
         short_digest(&candidate["digest"]),
         cell(&candidate["kind"]),
         format_law_check(&candidate["laws"]),
@@ -248,20 +248,20 @@ fn print_findings(output: &Output, report: &Value) -> Result<(), CliError> {
         "unreadable",
     ];
     output.table(&header, vec![row])?;
-    let newly_merged = report["newly_folded"].as_u64().unwrap_or_default();
-    if newly_merged > 0 {
+    let newly_merged_count = report["newly_folded"].as_u64().unwrap_or_default();
+    if newly_merged_count > 0 {
         output.line(&format!(
-            "{newly_merged} of the differing items are currently returned as siblings and would \
+            "{newly_merged_count} of the differing items are currently returned as siblings and would \
              be merged."
         ))?;
     }
     print_costs(output, report)?;
     print_failures(output, report)?;
-    let printed = array_field(report, "printed");
-    if !printed.is_empty() {
+    let debug_outputs = array_field(report, "printed");
+    if !debug_outputs.is_empty() {
         output.line("\nPrinted by the candidate")?;
         let row = |entry: &Value| vec![item_name(entry), cell(&entry["text"])];
-        output.table(&["item", "text"], printed.iter().map(row).collect())?;
+        output.table(&["item", "text"], debug_outputs.iter().map(row).collect())?;
     }
     for (key, title) in [
         ("differences", "Different"),
@@ -366,9 +366,9 @@ fn format_result(result: &Value, other: &Value) -> String {
                 if is_json { Counterpart::Present(&other["value"]) } else { Counterpart::None };
             pretty_print_diff(&result["value"], counterpart, "", 0, &mut lines);
             if lines.len() > MAX_VALUE_LINES {
-                let omitted = lines.len() - MAX_VALUE_LINES;
+                let omitted_lines = lines.len() - MAX_VALUE_LINES;
                 lines.truncate(MAX_VALUE_LINES);
-                lines.push(format!("  … {omitted} more lines"));
+                lines.push(format!("  … {omitted_lines} more lines"));
             }
             if is_json && result["content_type"] != other["content_type"] {
                 lines.push(format!("≠ {}", cell(&result["content_type"])));
@@ -383,12 +383,13 @@ fn format_result(result: &Value, other: &Value) -> String {
     }
 }
 
-/// The value at the same JSON position in the other module's result.
+/// In a side-by-side diff of two modules' merge results: the value at the same JSON position in the
+/// opposite result.
 #[derive(Clone, Copy)]
 enum Counterpart<'a> {
-    /// The other result is not JSON, so nothing is compared.
+    /// The other module's merge result is not JSON, so no differences are marked.
     None,
-    /// The other result has no value at this position.
+    /// The other module's merge result has no value at this JSON position.
     Missing,
     Present(&'a Value),
 }

@@ -39,20 +39,21 @@ pub struct FailuresArgs {
     table: Option<String>,
 }
 
-pub async fn run(common: &GlobalArgs, args: FailuresArgs) -> Result<(), CliError> {
-    let output = common.output();
-    let client = common.client()?;
+pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), CliError> {
+    let output = global_args.output();
+    let client = global_args.client()?;
     let module: Value = expect_success(client.get(&reconciler_path(&args.name)).await?)?.json()?;
     let tables: Vec<String> = match args.table {
         Some(table) => vec![table],
         None => output::array_field(&module, "tables").iter().map(cell).collect(),
     };
-    let (mut failures, mut failed, mut tried, mut is_complete) = (Vec::new(), 0, 0, true);
+    let (mut failures, mut failed_count, mut tested_count, mut is_complete) =
+        (Vec::new(), 0, 0, true);
     for table in &tables {
         let report = dry_run_table(&client, &module, table).await?;
         let count = |key: &str| report[key].as_u64().unwrap_or_default();
-        failed += ["failed", "unresolved", "unreadable"].map(count).iter().sum::<u64>();
-        tried += count("sibling_sets") + count("states");
+        failed_count += ["failed", "unresolved", "unreadable"].map(count).iter().sum::<u64>();
+        tested_count += count("sibling_sets") + count("states");
         is_complete &= report["complete"] == true;
         for kind in ["unreadable_examples", "failed_examples", "unresolved_examples"] {
             failures.extend(
@@ -64,8 +65,8 @@ pub async fn run(common: &GlobalArgs, args: FailuresArgs) -> Result<(), CliError
         output.json(&json!({
             "reconciler": args.name,
             "digest": module["digest"],
-            "tried": tried,
-            "failed": failed,
+            "tried": tested_count,
+            "failed": failed_count,
             "complete": is_complete,
             "failures": failures,
         }))?;
@@ -73,19 +74,21 @@ pub async fn run(common: &GlobalArgs, args: FailuresArgs) -> Result<(), CliError
         let columns = ["table", "item", "why"];
         let row = |entry: &Value| columns.iter().map(|column| cell(&entry[column])).collect();
         output.table(&columns, failures.iter().map(row).collect())?;
-        let unlisted = failed.saturating_sub(failures.len() as u64);
-        if unlisted > 0 {
-            output.line(&format!("and {unlisted} more"))?;
+        let unlisted_count = failed_count.saturating_sub(failures.len() as u64);
+        if unlisted_count > 0 {
+            output.line(&format!("and {unlisted_count} more"))?;
         }
     }
     if !is_complete {
         output.info("not all items were tested: a table is too large, or nodes are down")?;
     }
-    if failed == 0 {
-        return output
-            .info(&format!("{} accepts all {tried} items that it must merge or read", args.name));
+    if failed_count == 0 {
+        return output.info(&format!(
+            "{} accepts all {tested_count} items that it must merge or read",
+            args.name
+        ));
     }
-    Err(CliError::DryRunFailed { name: args.name, failed, tried })
+    Err(CliError::DryRunFailed { name: args.name, failed: failed_count, tried: tested_count })
 }
 
 /// Dry-runs the module version that `table` uses against the table's items.
@@ -94,7 +97,7 @@ async fn dry_run_table(client: &Client, module: &Value, table: &str) -> Result<V
     let definition: Value = expect_success(client.get(&table_path).await?)?.json()?;
     let digest = match &definition["reconciler_digest"] {
         Value::Null => &module["digest"],
-        pinned => pinned,
+        pinned_digest => pinned_digest,
     };
     let body = json!({
         "reconciler": module["name"],
@@ -130,7 +133,8 @@ mod tests {
         });
         let entry = failure_entry("bags", &example);
         assert_eq!((&entry["item"], &entry["why"]), (&json!("ann/1"), &json!("refused: no pair")));
-        let declined = failure_entry("bags", &json!({"candidate": {"outcome": "unresolved"}}));
-        assert_eq!(declined["why"], "the module left the conflict unresolved");
+        let unresolved_entry =
+            failure_entry("bags", &json!({"candidate": {"outcome": "unresolved"}}));
+        assert_eq!(unresolved_entry["why"], "the module left the conflict unresolved");
     }
 }

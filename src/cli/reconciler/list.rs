@@ -7,9 +7,9 @@ use crate::cli::GlobalArgs;
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{self, cell};
 
-pub async fn run(common: &GlobalArgs) -> Result<(), CliError> {
-    let output = common.output();
-    let client = common.client()?;
+pub async fn run(global_args: &GlobalArgs) -> Result<(), CliError> {
+    let output = global_args.output();
+    let client = global_args.client()?;
     let response: Value = expect_success(client.get("/v1/reconcilers").await?)?.json()?;
     if output.json {
         return output.json(&response);
@@ -39,11 +39,11 @@ fn format_health(health: &Value) -> String {
         return "QUARANTINED".to_owned();
     }
     let count = |name: &str| health[name].as_u64().unwrap_or_default();
-    let regressed = count("regressed_items");
-    if regressed > 0 {
-        return format!("REJECTS {regressed} items");
+    let regressed_count = count("regressed_items");
+    if regressed_count > 0 {
+        return format!("REJECTS {regressed_count} items");
     }
-    // Rejections are not failures: a module is supposed to reject invalid values.
+    // Subtract rejections from the failure count: a module is supposed to reject invalid values.
     match count("failures").saturating_sub(count("refusals")) {
         0 => "ok".to_owned(),
         failures => format!("{failures} failures"),

@@ -68,20 +68,20 @@ pub enum ReconcilerCommand {
     Simulate(simulate::SimulateArgs),
 }
 
-pub async fn run(common: &GlobalArgs, command: ReconcilerCommand) -> Result<(), CliError> {
+pub async fn run(global_args: &GlobalArgs, command: ReconcilerCommand) -> Result<(), CliError> {
     match command {
-        ReconcilerCommand::New(args) => new::run(common, args),
-        ReconcilerCommand::Build(args) => build::run(common, &args),
-        ReconcilerCommand::Push(args) => push::run(common, args).await,
-        ReconcilerCommand::DryRun(args) => dry_run::run(common, args).await,
-        ReconcilerCommand::List => list::run(common).await,
-        ReconcilerCommand::Show(args) => show::run(common, args).await,
-        ReconcilerCommand::Failures(args) => failures::run(common, args).await,
-        ReconcilerCommand::Rollback(args) => rollback::run(common, args).await,
-        ReconcilerCommand::Delete(args) => delete::run(common, args).await,
-        ReconcilerCommand::Check(args) => check::run(common, &args),
-        ReconcilerCommand::Replay(args) => replay::run(common, args).await,
-        ReconcilerCommand::Simulate(args) => simulate::run(common, &args),
+        ReconcilerCommand::New(args) => new::run(global_args, args),
+        ReconcilerCommand::Build(args) => build::run(global_args, &args),
+        ReconcilerCommand::Push(args) => push::run(global_args, args).await,
+        ReconcilerCommand::DryRun(args) => dry_run::run(global_args, args).await,
+        ReconcilerCommand::List => list::run(global_args).await,
+        ReconcilerCommand::Show(args) => show::run(global_args, args).await,
+        ReconcilerCommand::Failures(args) => failures::run(global_args, args).await,
+        ReconcilerCommand::Rollback(args) => rollback::run(global_args, args).await,
+        ReconcilerCommand::Delete(args) => delete::run(global_args, args).await,
+        ReconcilerCommand::Check(args) => check::run(global_args, &args),
+        ReconcilerCommand::Replay(args) => replay::run(global_args, args).await,
+        ReconcilerCommand::Simulate(args) => simulate::run(global_args, &args),
     }
 }
 
@@ -103,7 +103,7 @@ fn format_kind(module: &Value) -> String {
     cell(&module["kind"]) + strict_suffix
 }
 
-/// Summarizes the result of a module's law check in one phrase.
+/// Summarizes the result of a module's merge property tests (the law check) in one phrase.
 fn format_law_check(laws: &Value) -> String {
     match (&laws["verdict"], &laws["law"], &laws["cases"]) {
         (_, Value::String(law), _) => format!("UNLAWFUL: not {law}"),

@@ -79,7 +79,7 @@ pub enum NewCrateError {
     Io { path: PathBuf, source: io::Error },
 }
 
-pub fn run(common: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
+pub fn run(global_args: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
     check_name(&args.name)?;
     let dir = args.path.unwrap_or_else(|| PathBuf::from(&args.name));
     let kind = match (args.strict, args.data_type) {
@@ -89,7 +89,7 @@ pub fn run(common: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
     };
     let files = render_files(&args.name, kind);
     write_crate(&dir, &files)?;
-    let output = common.output();
+    let output = global_args.output();
     if output.json {
         let files: Vec<&str> = files.iter().map(|(path, _)| path.as_str()).collect();
         return output.json(&json!({
@@ -212,16 +212,17 @@ fn render_files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
         .replace("STRICT", consistency_flag(kind))
         .replace("TRY", example_commands)
         .replace("VERSION", env!("CARGO_PKG_VERSION"));
-    let generated = [
+    let generated_files = [
         ("Cargo.toml", include_str!("template/manifest.toml")),
         ("README.md", &readme),
         (".gitignore", "/target\n/*.wasm\n"),
         ("src/lib.rs", source),
     ];
-    let generated = generated.map(|(path, text)| (path.to_owned(), text.replace("NAME", name)));
+    let generated_files =
+        generated_files.map(|(path, text)| (path.to_owned(), text.replace("NAME", name)));
     let vendored = vendored::CRATES.iter().chain([&vendored::WIT_INTERFACE]);
     let vendored = vendored.map(|(path, text)| (format!("kinfold/{path}"), (*text).to_owned()));
-    generated.into_iter().chain(vendored).collect()
+    generated_files.into_iter().chain(vendored).collect()
 }
 
 /// Writes the files to a temporary directory next to `dir`, then renames it into place.
@@ -230,20 +231,20 @@ fn write_crate(dir: &Path, files: &[(String, String)]) -> Result<(), NewCrateErr
         let path = path.to_owned();
         move |source| NewCrateError::Io { path, source }
     };
-    let exists = || NewCrateError::Exists { path: dir.to_owned() };
+    let exists_error = || NewCrateError::Exists { path: dir.to_owned() };
     if dir.symlink_metadata().is_ok() && !is_empty_dir(dir) {
-        return Err(exists());
+        return Err(exists_error());
     }
     let parent = match dir.parent() {
         Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),
     };
     fs::create_dir_all(parent).map_err(io_error(parent))?;
-    let staging = tempfile::Builder::new()
+    let staging_dir = tempfile::Builder::new()
         .prefix(".kinfold-new-")
         .tempdir_in(parent)
         .map_err(io_error(parent))?;
-    let staged_crate = staging.path().join("crate");
+    let staged_crate = staging_dir.path().join("crate");
     for (path, text) in files {
         let path = staged_crate.join(path);
         if let Some(parent) = path.parent() {
@@ -254,7 +255,7 @@ fn write_crate(dir: &Path, files: &[(String, String)]) -> Result<(), NewCrateErr
     // `rename` only replaces an empty directory, so a crate that another process created meanwhile
     // is preserved.
     fs::rename(&staged_crate, dir).map_err(|source| match source.kind() {
-        io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::AlreadyExists => exists(),
+        io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::AlreadyExists => exists_error(),
         _ => io_error(dir)(source),
     })
 }
@@ -292,9 +293,9 @@ mod tests {
             }
             assert!(check_name(suggestion).is_ok(), "{suggestion}");
         }
-        let long = "a".repeat(65);
-        assert!(check_name(&long).is_err());
-        assert!(check_name(&suggest_name(&long)).is_ok());
+        let overlong_name = "a".repeat(65);
+        assert!(check_name(&overlong_name).is_err());
+        assert!(check_name(&suggest_name(&overlong_name)).is_ok());
     }
 
     #[test]
@@ -309,10 +310,10 @@ mod tests {
         assert_eq!(fs::read_to_string(path.join("src/lib.rs")).unwrap(), "mine");
         let entries: Vec<_> = fs::read_dir(dir.path().join("deep")).unwrap().collect();
         assert_eq!(entries.len(), 1, "the staging directory is removed: {entries:?}");
-        let empty = dir.path().join("empty");
-        fs::create_dir(&empty).unwrap();
-        write_crate(&empty, &files).unwrap();
-        assert!(empty.join("Cargo.toml").exists());
+        let empty_dir = dir.path().join("empty");
+        fs::create_dir(&empty_dir).unwrap();
+        write_crate(&empty_dir, &files).unwrap();
+        assert!(empty_dir.join("Cargo.toml").exists());
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         assert!(matches!(write_crate(&file, &files), Err(NewCrateError::Exists { .. })));

@@ -36,7 +36,8 @@ pub struct PushArgs {
     /// Name that tables use to refer to the module [default: the file name]
     #[arg(long)]
     name: Option<String>,
-    /// Accept the module even if it violates a merge law; it is then never used for eager merges
+    /// Accept the module even if it violates a merge law; such a module is never used to merge
+    /// siblings eagerly on write
     #[arg(long)]
     accept_unlawful: bool,
     /// Repeat the reconciler's name to confirm a change that may alter or break reads of stored
@@ -45,9 +46,9 @@ pub struct PushArgs {
     confirm: Option<String>,
 }
 
-pub async fn run(common: &GlobalArgs, args: PushArgs) -> Result<(), CliError> {
-    let output = common.output();
-    let client = common.client_with_timeout(Some(UPLOAD_TIMEOUT_MS))?;
+pub async fn run(global_args: &GlobalArgs, args: PushArgs) -> Result<(), CliError> {
+    let output = global_args.output();
+    let client = global_args.client_with_timeout(Some(UPLOAD_TIMEOUT_MS))?;
     let name = match args.name {
         Some(name) => name,
         None => name_from_file(&args.file)?,
@@ -98,7 +99,8 @@ fn report_law_violation(
     if output.json {
         output.json(&problem)?;
     } else {
-        // The node does not know the local file name, so its message has a placeholder.
+        // Replace the `FILE` placeholder in the node's message with the local file name, which the
+        // node does not know.
         let command = format!("check {}", file.display());
         output.line(&cell(&problem["detail"]).replacen("check FILE", &command, 1))?;
     }

@@ -52,9 +52,9 @@ pub struct ReplayArgs {
     save: Option<PathBuf>,
 }
 
-pub async fn run(common: &GlobalArgs, args: ReplayArgs) -> Result<(), CliError> {
-    let output = common.output();
-    let document = fetch_siblings(common, &args).await?;
+pub async fn run(global_args: &GlobalArgs, args: ReplayArgs) -> Result<(), CliError> {
+    let output = global_args.output();
+    let document = fetch_siblings(global_args, &args).await?;
     let siblings: Option<Vec<Sibling>> =
         array_field(&document, "siblings").iter().map(parse_sibling).collect();
     let siblings = siblings.filter(|siblings| !siblings.is_empty()).ok_or_else(|| {
@@ -68,10 +68,10 @@ pub async fn run(common: &GlobalArgs, args: ReplayArgs) -> Result<(), CliError> 
     }
     let bytes = item::read_input(Some(&args.file))?;
     let sandbox = Sandbox::new(SandboxLimits::default(), None).map_err(CheckError::from)?;
-    let loaded = sandbox.prepare(&bytes);
-    let loaded =
-        loaded.map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
-    let replay = ReplayResult::run(&sandbox, &loaded, &siblings);
+    let loaded_module = sandbox.prepare(&bytes);
+    let loaded_module =
+        loaded_module.map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
+    let replay = ReplayResult::run(&sandbox, &loaded_module, &siblings);
     if output.json {
         output.json(&replay.to_json())?
     } else {
@@ -81,7 +81,7 @@ pub async fn run(common: &GlobalArgs, args: ReplayArgs) -> Result<(), CliError> 
 }
 
 /// Returns the siblings JSON, from the `--from` file or from the cluster.
-async fn fetch_siblings(common: &GlobalArgs, args: &ReplayArgs) -> Result<Value, CliError> {
+async fn fetch_siblings(global_args: &GlobalArgs, args: &ReplayArgs) -> Result<Value, CliError> {
     if let Some(file) = &args.from {
         let bytes = item::read_input((file.as_os_str() != "-").then_some(file))?;
         return serde_json::from_slice(&bytes)
@@ -93,7 +93,7 @@ async fn fetch_siblings(common: &GlobalArgs, args: &ReplayArgs) -> Result<Value,
         sort_key: args.sort_key.clone(),
     };
     let request = Request::get(name.path()).query("siblings", "true");
-    Ok(expect_success(common.client()?.send(request).await?)?.json()?)
+    Ok(expect_success(global_args.client()?.send(request).await?)?.json()?)
 }
 
 /// Parses a sibling from its JSON form. Returns `None` if it is malformed.
@@ -144,24 +144,25 @@ struct ReplayResult {
 }
 
 impl ReplayResult {
-    fn run(sandbox: &Sandbox, loaded: &LoadedModule, siblings: &[Sibling]) -> Self {
+    fn run(sandbox: &Sandbox, loaded_module: &LoadedModule, siblings: &[Sibling]) -> Self {
         drop(take_debug_output());
         let fuel_before = thread_fuel_consumed();
-        let merged = laws::fold(sandbox, loaded, siblings);
-        let result = merged.and_then(|merged| match (merged, loaded.kind()) {
-            (Some(state), kind) if kind.takes_operations() => {
-                let view = sandbox.render(loaded, &state, laws::MAX_OUTPUT_BYTES);
-                view.map(|view| Some(view.body.to_vec()))
-            }
-            (merged, _) => Ok(merged),
-        });
+        let merged_value = laws::fold(sandbox, loaded_module, siblings);
+        let result =
+            merged_value.and_then(|merged_value| match (merged_value, loaded_module.kind()) {
+                (Some(state), kind) if kind.takes_operations() => {
+                    let view = sandbox.render(loaded_module, &state, laws::MAX_OUTPUT_BYTES);
+                    view.map(|view| Some(view.body.to_vec()))
+                }
+                (merged_value, _) => Ok(merged_value),
+            });
         let fuel = thread_fuel_consumed().wrapping_sub(fuel_before);
         let debug_output = take_debug_output();
         ReplayResult {
             result: result.map_err(|failure: CallError| failure.to_string()),
             fuel,
             debug_output,
-            law_check: laws::check_siblings(sandbox, loaded, siblings),
+            law_check: laws::check_siblings(sandbox, loaded_module, siblings),
         }
     }
 
@@ -235,9 +236,9 @@ mod tests {
         assert_eq!(parsed.value.as_deref(), Some(&b"{}"[..]));
         assert_eq!((parsed.written_at_us, parsed.dot.counter), (1_000_002, 7));
         assert_eq!((parsed.dot.actor[7], parsed.dot.actor[15]), (0xab, 1));
-        let deleted = json!({"value": null, "content_type": "", "written_at": document["written_at"],
+        let tombstone_json = json!({"value": null, "content_type": "", "written_at": document["written_at"],
             "dot": document["dot"]});
-        assert_eq!(parse_sibling(&deleted).map(|sibling| sibling.value), Some(None));
+        assert_eq!(parse_sibling(&tombstone_json).map(|sibling| sibling.value), Some(None));
         assert_eq!(parse_sibling(&json!({"value": "e30="})), None);
     }
 }

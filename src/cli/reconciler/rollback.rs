@@ -19,8 +19,8 @@ Examples:
   kinfold reconciler rollback my-merge 7692c3ad3540   restore this version
   kinfold reconciler show my-merge                    list the versions";
 
-/// Timeout for changing the module version of tables, in milliseconds. The node first dry-runs the
-/// version on stored items, which can take many seconds on a busy machine.
+/// Timeout for switching tables to another version of a module, in milliseconds. The node first
+/// tests that version on stored items, which can take many seconds on a busy machine.
 pub const MODULE_CHANGE_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Args, Debug)]
@@ -34,9 +34,9 @@ pub struct RollbackArgs {
     confirm: Option<String>,
 }
 
-pub async fn run(common: &GlobalArgs, args: RollbackArgs) -> Result<(), CliError> {
-    let output = common.output();
-    let client = common.client_with_timeout(Some(MODULE_CHANGE_TIMEOUT_MS))?;
+pub async fn run(global_args: &GlobalArgs, args: RollbackArgs) -> Result<(), CliError> {
+    let output = global_args.output();
+    let client = global_args.client_with_timeout(Some(MODULE_CHANGE_TIMEOUT_MS))?;
     let name = &args.name;
     let body = match &args.digest {
         None => json!({}),
@@ -91,20 +91,20 @@ fn format_summary(name: &str, response: &Value) -> String {
         return format!("{name} is already at version {}", short_digest(&rollback["to"]));
     }
     let tables: Vec<String> = output::array_field(response, "tables").iter().map(cell).collect();
-    let pins = output::array_field(response, "versions")
+    let tables_with_pins = output::array_field(response, "versions")
         .iter()
         .flat_map(|version| output::array_field(version, "pinned_by"))
         .map(cell)
         .collect::<Vec<_>>();
-    let (pinned, unpinned): (Vec<_>, Vec<_>) =
-        tables.into_iter().partition(|table| pins.contains(table));
+    let (pinned_tables, unpinned_tables): (Vec<_>, Vec<_>) =
+        tables.into_iter().partition(|table| tables_with_pins.contains(table));
     let mut text =
         format!("{name}: {} → {}", short_digest(&rollback["from"]), short_digest(&rollback["to"]));
-    if !unpinned.is_empty() {
-        text = format!("{text}; now used by {}", unpinned.join(", "));
+    if !unpinned_tables.is_empty() {
+        text = format!("{text}; now used by {}", unpinned_tables.join(", "));
     }
-    if !pinned.is_empty() {
-        text = format!("{text}; {} pin their own version", pinned.join(", "));
+    if !pinned_tables.is_empty() {
+        text = format!("{text}; {} pin their own version", pinned_tables.join(", "));
     }
     text
 }
@@ -135,8 +135,8 @@ mod tests {
             format_summary("m", &response),
             "m: aa → bb; now used by carts, wishes; old pin their own version"
         );
-        let unchanged =
+        let no_op_response =
             json!({"rolled_back": {"from": "sha256:aa", "to": "sha256:aa", "changed": false}});
-        assert_eq!(format_summary("m", &unchanged), "m is already at version aa");
+        assert_eq!(format_summary("m", &no_op_response), "m is already at version aa");
     }
 }

@@ -18,9 +18,9 @@ pub struct ShowArgs {
 /// Number of recent history entries to print. `--json` includes all of them.
 const MAX_HISTORY_ROWS: usize = 10;
 
-pub async fn run(common: &GlobalArgs, args: ShowArgs) -> Result<(), CliError> {
-    let output = common.output();
-    let client = common.client()?;
+pub async fn run(global_args: &GlobalArgs, args: ShowArgs) -> Result<(), CliError> {
+    let output = global_args.output();
+    let client = global_args.client()?;
     let response: Value =
         expect_success(client.get(&reconciler_path(&args.name)).await?)?.json()?;
     if output.json {
@@ -126,20 +126,21 @@ fn summary_lines(response: &Value) -> Vec<String> {
 }
 
 fn version_row(module: &Value) -> Vec<String> {
-    let mark = if module["current"] == true { "*" } else { "" };
-    let pins: Vec<String> = output::array_field(module, "pinned_by").iter().map(cell).collect();
-    let uploaded = match (&module["uploaded_at"], &module["built_in"]) {
+    let current_marker = if module["current"] == true { "*" } else { "" };
+    let pinning_tables: Vec<String> =
+        output::array_field(module, "pinned_by").iter().map(cell).collect();
+    let upload_time = match (&module["uploaded_at"], &module["built_in"]) {
         (Value::Null, Value::Bool(true)) => "built in".to_owned(),
         (time, _) => format_time(time),
     };
     vec![
-        mark.to_owned(),
+        current_marker.to_owned(),
         short_digest(&module["digest"]),
-        uploaded,
+        upload_time,
         cell(&module["uploaded_on"]),
         cell(&module["size_bytes"]),
         format_law_check(&module["laws"]),
-        pins.join(" "),
+        pinning_tables.join(" "),
     ]
 }
 

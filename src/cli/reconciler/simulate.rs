@@ -59,8 +59,8 @@ pub struct SimulateArgs {
     /// Number of nodes per cluster
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
-    /// Write the files in this directory (one value or operation each) instead of the module's own
-    /// samples
+    /// Use the files in this directory (one value or operation each) as the simulated writes,
+    /// instead of the module's own samples
     #[arg(long, visible_alias = "operations", value_name = "DIR")]
     samples: Option<PathBuf>,
     /// Comma-separated faults to inject, or none [default: chosen by the seed]
@@ -75,12 +75,12 @@ fn faults(text: &str) -> Result<FaultSet, String> {
     let set: FaultSet = text
         .parse()
         .map_err(|error: kinfold_simulation::faults::UnknownFault| error.to_string())?;
-    let supported = FaultSet::of(&ALLOWED_FAULTS);
-    match set.kinds().find(|kind| !supported.contains(*kind)) {
+    let supported_faults = FaultSet::of(&ALLOWED_FAULTS);
+    match set.kinds().find(|kind| !supported_faults.contains(*kind)) {
         None => Ok(set),
         Some(kind) => Err(format!(
             "the fault {} removes data or replicas, so it cannot test a module; supported \
-             faults: {supported}",
+             faults: {supported_faults}",
             kind.name()
         )),
     }
@@ -108,9 +108,9 @@ struct SimulationTotals {
     clusters: u64,
     stats: MergeStats,
     simulated_ms: u64,
-    attempted: u64,
-    acknowledged: u64,
-    unavailable: u64,
+    attempted_writes: u64,
+    acknowledged_writes: u64,
+    rejected_writes: u64,
     faults: BTreeMap<FaultKind, u64>,
 }
 
@@ -120,9 +120,9 @@ impl SimulationTotals {
         self.clusters += 1;
         self.stats.accumulate(&result.stats);
         self.simulated_ms += result.simulated_ms;
-        self.attempted += result.writes_sent;
-        self.acknowledged += result.writes_acknowledged;
-        self.unavailable += result.writes_rejected;
+        self.attempted_writes += result.writes_sent;
+        self.acknowledged_writes += result.writes_acknowledged;
+        self.rejected_writes += result.writes_rejected;
         for (kind, count) in &result.faults {
             *self.faults.entry(*kind).or_default() += count;
         }
@@ -130,8 +130,8 @@ impl SimulationTotals {
 }
 
 /// Runs the simulation, blocking the current thread.
-pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
-    let output = common.output();
+pub fn run(global_args: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
+    let output = global_args.output();
     if !(0.0..=MAX_MINUTES).contains(&args.minutes) {
         return Err(CliError::Usage(format!(
             "--minutes must be a duration of at most {MAX_MINUTES}"
@@ -151,22 +151,22 @@ pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
     let sandbox = Arc::new(sandbox);
     // Generate samples from a fixed seed, so that any cluster's run can be reproduced from that
     // cluster's seed alone.
-    let subject = load_module_under_test(&sandbox, &bytes, samples, 0)
+    let module_under_test = load_module_under_test(&sandbox, &bytes, samples, 0)
         .map_err(|source| ModuleSimulationError::SetupFailed { file: args.file.clone(), source })?;
     let duration_ms = (args.minutes * MS_PER_MINUTE).round() as u64;
     let plans = ClusterPlan::rounds(seed, args.nodes as usize, duration_ms);
-    let mut total = SimulationTotals::default();
+    let mut totals = SimulationTotals::default();
     let show_progress = std::io::stderr().is_terminal() && !output.json;
     for plan in &plans {
         let plan = ClusterPlan { faults: args.faults.unwrap_or(plan.faults), ..*plan };
-        let result = run_round(&subject, plan);
-        total.add(&result);
+        let result = run_round(&module_under_test, plan);
+        totals.add(&result);
         if show_progress {
-            print_progress(&total, plans.len());
+            print_progress(&totals, plans.len());
         }
         if result.failure.is_some() {
-            // An explicit seed and fault list reproduce an already shrunk run, so do not shrink
-            // again.
+            // Skip shrinking when both `--seed` and `--faults` are given: the user is replaying a
+            // run that was already shrunk.
             let is_replay = args.seed.is_some() && args.faults.is_some();
             let (plan, result) = if is_replay {
                 (plan, result)
@@ -174,27 +174,34 @@ pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
                 if show_progress {
                     eprint!("\rshrinking the counterexample\x1b[K\r");
                 }
-                shrink(&subject, plan, result)
+                shrink(&module_under_test, plan, result)
             };
-            let trace = build_report(&subject, &result, plan.nodes);
+            let trace = build_report(&module_under_test, &result, plan.nodes);
             if show_progress {
                 eprint!("\x1b[K");
             }
             let trace = trace.expect("a failed run has a trace");
-            return Err(report_divergence(&output, args, &subject, &plan, &total, &trace)?);
+            return Err(report_divergence(
+                &output,
+                args,
+                &module_under_test,
+                &plan,
+                &totals,
+                &trace,
+            )?);
         }
     }
     if show_progress {
         eprint!("\x1b[K");
     }
-    report_convergence(&output, args, &subject, seed, &total, sandbox.limits().fuel)
+    report_convergence(&output, args, &module_under_test, seed, &totals, sandbox.limits().fuel)
 }
 
 /// Updates the progress line on stderr.
-fn print_progress(total: &SimulationTotals, cluster_count: usize) {
+fn print_progress(totals: &SimulationTotals, cluster_count: usize) {
     eprint!(
         "\r{} of {cluster_count} clusters, {} writes, {} conflicts merged\x1b[K\r",
-        total.clusters, total.acknowledged, total.stats.merges
+        totals.clusters, totals.acknowledged_writes, totals.stats.merges
     );
     // Ignore errors, because progress output is optional.
     drop(std::io::stderr().flush());
@@ -216,20 +223,20 @@ fn repro_command(args: &SimulateArgs, plan: &ClusterPlan) -> String {
     )
 }
 
-fn kind(subject: &ModuleUnderTest) -> &'static str {
-    subject.kind.display_name()
+fn kind(module_under_test: &ModuleUnderTest) -> &'static str {
+    module_under_test.kind.display_name()
 }
 
-fn totals_to_json(total: &SimulationTotals) -> serde_json::Value {
+fn totals_to_json(totals: &SimulationTotals) -> serde_json::Value {
     let faults: BTreeMap<&str, u64> =
-        total.faults.iter().map(|(kind, count)| (kind.name(), *count)).collect();
-    let merge_stats = &total.stats;
+        totals.faults.iter().map(|(kind, count)| (kind.name(), *count)).collect();
+    let merge_stats = &totals.stats;
     json!({
-        "clusters": total.clusters,
-        "simulated_minutes": total.simulated_ms as f64 / MS_PER_MINUTE,
+        "clusters": totals.clusters,
+        "simulated_minutes": totals.simulated_ms as f64 / MS_PER_MINUTE,
         "writes": {
-            "asked": total.attempted, "acknowledged": total.acknowledged,
-            "unavailable": total.unavailable,
+            "asked": totals.attempted_writes, "acknowledged": totals.acknowledged_writes,
+            "unavailable": totals.rejected_writes,
         },
         "folds": {
             "conflicts": merge_stats.merges, "most_siblings": merge_stats.max_siblings,
@@ -243,18 +250,18 @@ fn totals_to_json(total: &SimulationTotals) -> serde_json::Value {
 fn report_divergence(
     output: &Output,
     args: &SimulateArgs,
-    subject: &ModuleUnderTest,
+    module_under_test: &ModuleUnderTest,
     plan: &ClusterPlan,
-    total: &SimulationTotals,
+    totals: &SimulationTotals,
     trace: &FailureReport,
 ) -> Result<CliError, CliError> {
     let module = args.file.display().to_string();
     let command = repro_command(args, plan);
     if output.json {
         output.json(&json!({
-            "verdict": "diverges", "kind": kind(subject), "digest": subject.digest.to_string(),
+            "verdict": "diverges", "kind": kind(module_under_test), "digest": module_under_test.digest.to_string(),
             "seed": plan.seed, "divergence": trace.to_json(), "command": command,
-            "figures": totals_to_json(total),
+            "figures": totals_to_json(totals),
         }))?;
     } else {
         output.line(&format!("{module} does not converge: {}\n", trace.headline))?;
@@ -283,7 +290,7 @@ fn report_divergence(
         if args.trace {
             let traced_plan = ClusterPlan { trace: true, ..*plan };
             output.line("")?;
-            for line in run_round(subject, traced_plan).trace {
+            for line in run_round(module_under_test, traced_plan).trace {
                 output.line(&format!("  {line}"))?;
             }
         }
@@ -314,23 +321,23 @@ fn format_fault_counts(faults: &BTreeMap<FaultKind, u64>) -> String {
 fn report_convergence(
     output: &Output,
     args: &SimulateArgs,
-    subject: &ModuleUnderTest,
+    module_under_test: &ModuleUnderTest,
     seed: u64,
-    total: &SimulationTotals,
+    totals: &SimulationTotals,
     fuel: u64,
 ) -> Result<(), CliError> {
     let module = args.file.display().to_string();
-    let merge_stats = &total.stats;
+    let merge_stats = &totals.stats;
     let is_inconclusive = merge_stats.merges == 0 || merge_stats.pairs_compared == 0;
     let verdict = if is_inconclusive { "undecided" } else { "converges" };
     if output.json {
         output.json(&json!({
-            "verdict": verdict, "kind": kind(subject), "digest": subject.digest.to_string(),
-            "seed": seed, "figures": totals_to_json(total),
+            "verdict": verdict, "kind": kind(module_under_test), "digest": module_under_test.digest.to_string(),
+            "seed": seed, "figures": totals_to_json(totals),
         }))?;
     }
     if is_inconclusive {
-        let advice = if subject.may_reject_samples {
+        let advice = if module_under_test.may_reject_samples {
             "provide values that the module accepts with --samples DIR"
         } else {
             "increase --minutes, or provide other values with --samples DIR"
@@ -340,19 +347,19 @@ fn report_convergence(
     if output.json {
         return Ok(());
     }
-    let minutes = total.simulated_ms as f64 / MS_PER_MINUTE;
+    let minutes = totals.simulated_ms as f64 / MS_PER_MINUTE;
     output.line(&format!(
         "{module} converges: no divergence in {} clusters of {} nodes, \
          {minutes:.1} simulated minutes (seed {seed})\n",
-        total.clusters, args.nodes
+        totals.clusters, args.nodes
     ))?;
     let line = |name: &str, text: String| output.line(&format!("  {name:<10} {text}"));
     line(
         "writes",
         format!(
             "{} acknowledged, {} not (a node or a quorum was unavailable)",
-            total.acknowledged,
-            total.attempted.saturating_sub(total.acknowledged)
+            totals.acknowledged_writes,
+            totals.attempted_writes.saturating_sub(totals.acknowledged_writes)
         ),
     )?;
     line("conflicts", format_conflicts(merge_stats))?;
@@ -364,6 +371,6 @@ fn report_convergence(
         ),
     )?;
     line("replicas", "byte-identical after healing; every node returns the same value".to_owned())?;
-    line("faults", format_fault_counts(&total.faults))?;
+    line("faults", format_fault_counts(&totals.faults))?;
     line("fuel", format!("at most {} of {fuel} for one call", merge_stats.max_fuel))
 }

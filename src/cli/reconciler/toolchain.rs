@@ -67,25 +67,25 @@ pub fn find(dir: &Path) -> Result<Toolchain, ToolchainError> {
             arguments: Vec::new(),
         });
     }
-    let prefix = configured_dir.clone().unwrap_or_else(|| {
+    let toolchain_dir = configured_dir.clone().unwrap_or_else(|| {
         let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
         let cache = cache.unwrap_or_else(|| home().join(".cache"));
         cache.join("kinfold/wasm-toolchain")
     });
-    if !prefix.join("complete").is_file() {
+    if !toolchain_dir.join("complete").is_file() {
         return Err(match configured_dir {
             Some(path) => ToolchainError::NotAToolchain { path },
-            None => ToolchainError::NoTarget { searched_dir: prefix },
+            None => ToolchainError::NoTarget { searched_dir: toolchain_dir },
         });
     }
-    standalone_toolchain(dir, prefix, cargo_home)
+    standalone_toolchain(dir, toolchain_dir, cargo_home)
 }
 
 /// Configures the standalone rustc with the regular cargo. The standard library is built from
 /// source, because Debian does not ship it for this target.
 fn standalone_toolchain(
     dir: &Path,
-    prefix: PathBuf,
+    toolchain_dir: PathBuf,
     cargo_home: PathBuf,
 ) -> Result<Toolchain, ToolchainError> {
     // Bypass rustup's proxy, which would put its own compiler's libraries first on the library
@@ -94,25 +94,25 @@ fn standalone_toolchain(
         .map(PathBuf::from)
         .or_else(|| command_output(dir, "cargo", &["--version"]).map(|_| PathBuf::from("cargo")))
         .ok_or(ToolchainError::NoRust { program: "cargo" })?;
-    let linker = find_linker(&prefix)
-        .ok_or_else(|| ToolchainError::NotAToolchain { path: prefix.clone() })?;
+    let linker = find_linker(&toolchain_dir)
+        .ok_or_else(|| ToolchainError::NotAToolchain { path: toolchain_dir.clone() })?;
     let environment = [
         ("RUSTC_BOOTSTRAP", PathBuf::from("1")),
-        ("RUSTC", prefix.join("usr/bin/rustc")),
-        ("LD_LIBRARY_PATH", prefix.join("usr/lib/x86_64-linux-gnu")),
+        ("RUSTC", toolchain_dir.join("usr/bin/rustc")),
+        ("LD_LIBRARY_PATH", toolchain_dir.join("usr/lib/x86_64-linux-gnu")),
         ("CARGO_TARGET_WASM32_UNKNOWN_UNKNOWN_LINKER", linker),
     ];
     Ok(Toolchain {
         cargo,
         cargo_home,
-        sysroot: prefix,
+        sysroot: toolchain_dir,
         environment: environment.map(|(key, value)| (key.to_owned(), value)).into(),
         arguments: vec!["-Zbuild-std=std,panic_abort".to_owned()],
     })
 }
 
-fn find_linker(prefix: &Path) -> Option<PathBuf> {
-    let binaries = fs::read_dir(prefix.join("usr/bin")).ok()?;
+fn find_linker(toolchain_dir: &Path) -> Option<PathBuf> {
+    let binaries = fs::read_dir(toolchain_dir.join("usr/bin")).ok()?;
     binaries
         .filter_map(Result::ok)
         .map(|entry| entry.path())

@@ -100,14 +100,14 @@ mod tests {
     #[test]
     fn all_sdk_files_are_vendored() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers");
-        let mut on_disk = Vec::new();
+        let mut paths_on_disk = Vec::new();
         for name in ["sdk", "laws"] {
-            collect_files(&root.join(name), name, &mut on_disk);
+            collect_files(&root.join(name), name, &mut paths_on_disk);
         }
-        on_disk.sort();
-        let mut listed: Vec<&str> = CRATES.iter().map(|(path, _)| *path).collect();
-        listed.sort_unstable();
-        assert_eq!(listed, on_disk, "`CRATES` must list every SDK file");
+        paths_on_disk.sort();
+        let mut vendored_paths: Vec<&str> = CRATES.iter().map(|(path, _)| *path).collect();
+        vendored_paths.sort_unstable();
+        assert_eq!(vendored_paths, paths_on_disk, "`CRATES` must list every SDK file");
     }
 
     /// Vendored crates are built outside this repository, where there is no workspace to inherit

@@ -53,7 +53,7 @@ pub enum ReturnValues {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct WriteCapacity {
     pub table: usize,
-    /// Units per index name. Omits indexes that the write did not change.
+    /// Consumed write capacity units per index name. Omits indexes that the write did not change.
     pub indexes: Vec<(String, usize)>,
 }
 
@@ -101,10 +101,10 @@ impl WriteReport {
 }
 
 /// Decodes a write encoded by [`ItemWrite::encode`] and executes it against the `stored` item JSON.
-pub fn execute(write: &[u8], stored: Option<&[u8]>, now_us: u64) -> ItemWriteOutcome {
+pub fn execute(write: &[u8], stored_json: Option<&[u8]>, now_us: u64) -> ItemWriteOutcome {
     let write = postcard::from_bytes::<ItemWrite>(write);
     let write = write.map_err(|error| AttributeError::Malformed(error.to_string()));
-    let outcome = write.and_then(|write| write.execute(stored, now_us));
+    let outcome = write.and_then(|write| write.execute(stored_json, now_us));
     outcome.unwrap_or_else(|error| {
         ItemWriteOutcome::Rejected(serde_json::to_string(&error).expect("the error serializes"))
     })
@@ -123,38 +123,39 @@ impl ItemWrite {
 
     fn execute(
         &self,
-        stored: Option<&[u8]>,
+        stored_json: Option<&[u8]>,
         now_us: u64,
     ) -> Result<ItemWriteOutcome, AttributeError> {
-        let old = stored.map(json::parse_item).transpose()?;
-        let (old, empty_item) = (old.as_ref(), Attributes::new());
-        let is_satisfied = |condition: &Condition| condition.evaluate(old.unwrap_or(&empty_item));
+        let old_item = stored_json.map(json::parse_item).transpose()?;
+        let (old_item, empty_item) = (old_item.as_ref(), Attributes::new());
+        let is_satisfied =
+            |condition: &Condition| condition.evaluate(old_item.unwrap_or(&empty_item));
         if !self.condition.as_ref().is_none_or(is_satisfied) {
             return Ok(ItemWriteOutcome::ConditionFailed);
         }
-        let updated;
-        let new = match &self.action {
+        let updated_item;
+        let new_item = match &self.action {
             WriteAction::Put(item) => Some(item),
             WriteAction::Update(key, update) => {
-                updated = update.apply(old.unwrap_or(key))?;
-                self.schema.validate_index_keys(&updated, old)?;
-                Some(&updated)
+                updated_item = update.apply(old_item.unwrap_or(key))?;
+                self.schema.validate_index_keys(&updated_item, old_item)?;
+                Some(&updated_item)
             }
             WriteAction::Delete => None,
-            WriteAction::ConditionCheck | WriteAction::RecomputeExpiry => old,
+            WriteAction::ConditionCheck | WriteAction::RecomputeExpiry => old_item,
         };
-        let change = match (&self.action, old, new) {
+        let change = match (&self.action, old_item, new_item) {
             (WriteAction::ConditionCheck, ..) | (_, None, None) => ItemChange::Unchanged,
             (_, _, None) => ItemChange::Deleted,
-            (_, _, Some(new)) => ItemChange::Written(
-                json::serialize_item(new),
-                self.schema.expiry_time_us(new, now_us),
+            (_, _, Some(new_item)) => ItemChange::Written(
+                json::serialize_item(new_item),
+                self.schema.expiry_time_us(new_item, now_us),
             ),
         };
         let report = self.needs_report().then(|| {
             let report = WriteReport {
-                attributes: self.returned_attributes(old, new),
-                consumed_capacity: self.consumed_capacity(old, new),
+                attributes: self.returned_attributes(old_item, new_item),
+                consumed_capacity: self.consumed_capacity(old_item, new_item),
             };
             postcard::to_stdvec(&report).expect("a report encodes into memory")
         });
@@ -165,8 +166,8 @@ impl ItemWrite {
     /// `None` if there are none.
     pub fn returned_attributes(
         &self,
-        old: Option<&Attributes>,
-        new: Option<&Attributes>,
+        old_item: Option<&Attributes>,
+        new_item: Option<&Attributes>,
     ) -> Option<String> {
         let changes = match &self.action {
             WriteAction::Update(_, update) => &update.0[..],
@@ -174,12 +175,13 @@ impl ItemWrite {
         };
         let returned_attributes = match self.return_values {
             ReturnValues::Nothing => return None,
-            ReturnValues::AllOld => return old.map(json::serialize_item),
-            ReturnValues::AllNew => return new.map(json::serialize_item),
-            ReturnValues::UpdatedOld => project(old?, changes.iter().map(|(path, _)| path)),
+            ReturnValues::AllOld => return old_item.map(json::serialize_item),
+            ReturnValues::AllNew => return new_item.map(json::serialize_item),
+            ReturnValues::UpdatedOld => project(old_item?, changes.iter().map(|(path, _)| path)),
             ReturnValues::UpdatedNew => {
-                let written = changes.iter().filter(|(_, change)| *change != UpdateAction::Remove);
-                project(new?, written.map(|(path, _)| path))
+                let written_changes =
+                    changes.iter().filter(|(_, change)| *change != UpdateAction::Remove);
+                project(new_item?, written_changes.map(|(path, _)| path))
             }
         };
         (!returned_attributes.is_empty()).then(|| json::serialize_item(&returned_attributes))

@@ -311,7 +311,8 @@ fn write_delimited<T>(
 }
 
 fn write_string(json: &mut String, text: &str) {
-    // Branch-free, so that the compiler can vectorize the loop.
+    // Check for bytes that need escaping with `|` instead of `||`, so that the compiler can
+    // vectorize the loop.
     let needs_escape =
         |found: bool, byte: u8| found | (byte < b' ') | (byte == b'"') | (byte == b'\\');
     if text.bytes().fold(false, needs_escape) {

@@ -52,16 +52,16 @@ impl Number {
     /// Normalizes `0.digits × 10^exponent` and checks its range. `digits` may have leading and
     /// trailing zeros.
     fn new(is_negative: bool, digits: &str, exponent: i64) -> Result<Self, AttributeError> {
-        let significant = digits.trim_start_matches('0');
-        let exponent = exponent - (digits.len() - significant.len()) as i64;
-        let significant = significant.trim_end_matches('0');
+        let significant_digits = digits.trim_start_matches('0');
+        let exponent = exponent - (digits.len() - significant_digits.len()) as i64;
+        let significant_digits = significant_digits.trim_end_matches('0');
         match exponent {
-            _ if significant.is_empty() => Ok(Number::default()),
-            _ if significant.len() > MAX_DIGITS => Err(AttributeError::TooManyDigits),
+            _ if significant_digits.is_empty() => Ok(Number::default()),
+            _ if significant_digits.len() > MAX_DIGITS => Err(AttributeError::TooManyDigits),
             ..MIN_EXPONENT => Err(AttributeError::Underflow),
             MIN_EXPONENT..=MAX_EXPONENT => Ok(Number {
                 is_negative,
-                digits: significant.to_owned(),
+                digits: significant_digits.to_owned(),
                 exponent: exponent as i16,
             }),
             _ => Err(AttributeError::Overflow),
@@ -70,9 +70,11 @@ impl Number {
 
     /// Returns the number's contribution to the item size, in bytes.
     pub fn size(&self) -> usize {
-        let integer_part = self.digits.len().min(self.exponent.max(0) as usize);
-        let fraction = self.digits.len() - integer_part;
-        1 + integer_part.div_ceil(2) + fraction.div_ceil(2) + usize::from(self.is_negative)
+        let integer_digit_count = self.digits.len().min(self.exponent.max(0) as usize);
+        let fraction_digit_count = self.digits.len() - integer_digit_count;
+        1 + integer_digit_count.div_ceil(2)
+            + fraction_digit_count.div_ceil(2)
+            + usize::from(self.is_negative)
     }
 
     /// Returns the number with its sign flipped.
@@ -120,9 +122,9 @@ impl Number {
     pub fn to_millionths(&self) -> Option<u64> {
         let powers = (-6..i64::from(self.exponent)).rev();
         let mut digits = powers.map(|power| self.digit(power) as u64);
-        let integer_part =
+        let millionths =
             digits.try_fold(0u64, |sum, digit| sum.checked_mul(10)?.checked_add(digit));
-        integer_part.filter(|_| !self.is_negative)
+        millionths.filter(|_| !self.is_negative)
     }
 
     /// Returns an order-preserving ASCII encoding: sign, biased exponent and digits.
@@ -134,7 +136,8 @@ impl Number {
             (false, true) => {
                 let mut bytes = format!("n{:03}", 999 - biased_exponent).into_bytes();
                 bytes.extend(self.digits.bytes().map(|digit| b'0' + (b'9' - digit)));
-                // The terminator sorts after all digits, so that -0.12 sorts before -0.1.
+                // Append a terminator that sorts after all digits, so that, for example, -0.12
+                // sorts before -0.1.
                 bytes.push(b'~');
                 bytes
             }
@@ -175,19 +178,19 @@ impl FromStr for Number {
 impl fmt::Display for Number {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (digits, exponent) = (&self.digits, i64::from(self.exponent));
-        let count = digits.len() as i64;
+        let digit_count = digits.len() as i64;
         if self.is_negative {
             f.write_str("-")?;
         }
         if digits.is_empty() {
             f.write_str("0")
-        } else if exponent.max(count).max(count - exponent) > MAX_DIGITS as i64 {
+        } else if exponent.max(digit_count).max(digit_count - exponent) > MAX_DIGITS as i64 {
             let (first, rest) = digits.split_at(1);
             let dot = if rest.is_empty() { "" } else { "." };
             write!(f, "{first}{dot}{rest}E{:+}", exponent - 1)
         } else if exponent <= 0 {
-            write!(f, "0.{digits:0>width$}", width = (count - exponent) as usize)
-        } else if exponent >= count {
+            write!(f, "0.{digits:0>width$}", width = (digit_count - exponent) as usize)
+        } else if exponent >= digit_count {
             write!(f, "{digits:0<width$}", width = exponent as usize)
         } else {
             let (integer_part, fraction) = digits.split_at(exponent as usize);

@@ -57,13 +57,14 @@ impl Path {
             Some(value) => drop(map.insert(name.clone(), value)),
             None => drop(map.remove(name)),
         };
-        let Some((last, segments)) = self.segments.split_last() else {
+        let Some((last_segment, segments)) = self.segments.split_last() else {
             set_member(item, &self.attribute, value);
             return Some(());
         };
-        let first = item.get_mut(&self.attribute)?;
-        let parent = segments.iter().try_fold(first, |value, segment| segment.get_mut(value));
-        match (last, parent?) {
+        let top_level_value = item.get_mut(&self.attribute)?;
+        let parent =
+            segments.iter().try_fold(top_level_value, |value, segment| segment.get_mut(value));
+        match (last_segment, parent?) {
             (PathSegment::MapKey(name), Value::Map(map)) => set_member(map, name, value),
             (PathSegment::ListIndex(index), Value::List(list)) => {
                 match (value, *index < list.len()) {

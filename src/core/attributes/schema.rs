@@ -30,7 +30,7 @@ pub struct Schema {
     /// Whether deletion protection rejects `DeleteTable`.
     pub is_protected: bool,
     pub tags: BTreeMap<String, String>,
-    /// The table's current or most recent stream.
+    /// The settings of the table's current or most recent DynamoDB stream.
     pub stream: Option<StreamSettings>,
     /// When the TTL attribute ([`ItemSchema::expires_by`]) was last changed, in microseconds since
     /// the Unix epoch; 0 if never.
@@ -91,7 +91,8 @@ pub struct StreamSettings {
     /// When the stream was enabled, in microseconds since the Unix epoch.
     pub begun_us: u64,
     pub is_on: bool,
-    /// Whether the table has history records that predate the stream and must be excluded from it.
+    /// Whether the table's change history has records from before the stream was enabled. The
+    /// stream excludes those records.
     pub is_late: bool,
 }
 

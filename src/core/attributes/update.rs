@@ -143,30 +143,31 @@ impl Update {
     }
 
     /// Applies the update to `old` and returns the new item.
-    pub fn apply(&self, old: &Attributes) -> Result<Attributes, AttributeError> {
+    pub fn apply(&self, old_item: &Attributes) -> Result<Attributes, AttributeError> {
         let mut changes: Vec<&(Path, UpdateAction)> = self.0.iter().collect();
         changes.sort_unstable_by_key(|(path, _)| path);
-        let (mut new, mut removed, mut bytes) = (old.clone(), Vec::new(), 0);
+        let (mut new_item, mut removed_paths, mut written_bytes) =
+            (old_item.clone(), Vec::new(), 0);
         for (path, change) in changes {
-            let Some(value) = change.new_value(path, old)? else {
-                removed.extend(path.get(old).map(|_| path));
+            let Some(value) = change.new_value(path, old_item)? else {
+                removed_paths.extend(path.get(old_item).map(|_| path));
                 continue;
             };
-            bytes += value.size();
-            if bytes > MAX_ITEM_BYTES {
+            written_bytes += value.size();
+            if written_bytes > MAX_ITEM_BYTES {
                 return Err(AttributeError::GrewTooLarge);
             }
             if path.segments.len() + value.nesting_depth() > MAX_NESTING_DEPTH {
                 return Err(AttributeError::TooDeep);
             }
-            path.set(&mut new, Some(value)).ok_or(AttributeError::NoSuchPlace)?;
+            path.set(&mut new_item, Some(value)).ok_or(AttributeError::NoSuchPlace)?;
         }
         // Remove in reverse order, so that the remaining list indexes stay valid.
-        for path in removed.into_iter().rev() {
-            path.set(&mut new, None);
+        for path in removed_paths.into_iter().rev() {
+            path.set(&mut new_item, None);
         }
-        match size_of_item(&new) {
-            0..=MAX_ITEM_BYTES => Ok(new),
+        match size_of_item(&new_item) {
+            0..=MAX_ITEM_BYTES => Ok(new_item),
             _ => Err(AttributeError::GrewTooLarge),
         }
     }

@@ -132,8 +132,8 @@ impl Context {
         other.actors.iter().all(|(actor, other_counters)| {
             let own_counters = self.actors.get(actor);
             if *actor != dot.actor {
-                // Ignore a missing idempotency key: it identifies no version and may have been
-                // evicted.
+                // Treat a missing idempotency key as covered: such an entry identifies no sibling
+                // and may have been evicted.
                 return own_counters.map_or(is_idempotency_key(*actor), |own_counters| {
                     own_counters.covers_all(other_counters)
                 });
@@ -144,7 +144,8 @@ impl Context {
         })
     }
 
-    /// Returns the entries that record idempotency keys. They sort before all node entries.
+    /// Returns the context entries that record idempotency keys. These entries sort before the
+    /// entries of nodes.
     pub fn idempotency_keys(&self) -> impl Iterator<Item = (Actor, &ActorCounters)> {
         self.iter().take_while(|(actor, _)| is_idempotency_key(*actor))
     }
@@ -186,16 +187,17 @@ impl Context {
         changed
     }
 
-    /// Returns the context to report once the item has expired. It covers the same writes, but has
-    /// a later timestamp so that it compares unequal.
+    /// Returns the causal context to report once the item has expired. The result covers the same
+    /// writes as `self`, but has a later timestamp so that the two compare unequal.
     #[must_use]
     pub fn after_expiry(&self) -> Self {
         let newest_us = self.newest_us();
         let mut after_expiry = self.clone();
-        // Idempotency keys are looked up by timestamp, so only a node's timestamp may change.
+        // Bump the timestamp of a node's entry, not of an idempotency key's entry: idempotency keys
+        // are looked up by timestamp.
         let nodes = after_expiry.actors.iter().map(|(actor, _)| *actor);
-        let last = nodes.filter(|actor| !is_idempotency_key(*actor)).max();
-        if let Some(counters) = last.and_then(|node| after_expiry.actors.get_mut(&node)) {
+        let last_node = nodes.filter(|actor| !is_idempotency_key(*actor)).max();
+        if let Some(counters) = last_node.and_then(|node| after_expiry.actors.get_mut(&node)) {
             counters.newest_us = newest_us.saturating_add(1);
         }
         after_expiry
@@ -243,14 +245,17 @@ impl Context {
         {
             return;
         }
-        for (selects_keys, limit) in [(false, max_actors), (true, MAX_IDEMPOTENCY_KEYS)] {
-            let actors =
-                self.actors.iter().filter(|(actor, _)| is_idempotency_key(**actor) == selects_keys);
-            let mut by_age: Vec<(u64, Actor)> =
+        for (selects_idempotency_keys, limit) in [(false, max_actors), (true, MAX_IDEMPOTENCY_KEYS)]
+        {
+            let actors = self
+                .actors
+                .iter()
+                .filter(|(actor, _)| is_idempotency_key(**actor) == selects_idempotency_keys);
+            let mut actors_by_age: Vec<(u64, Actor)> =
                 actors.map(|(actor, counters)| (counters.newest_us, *actor)).collect();
-            by_age.sort_unstable();
-            let excess = by_age.len().saturating_sub(limit);
-            for (_, actor) in &by_age[..excess] {
+            actors_by_age.sort_unstable();
+            let excess = actors_by_age.len().saturating_sub(limit);
+            for (_, actor) in &actors_by_age[..excess] {
                 if !is_live(*actor) {
                     self.actors.remove(actor);
                 }
@@ -308,7 +313,7 @@ mod tests {
         prop::collection::btree_set((0u64..4, 1u64..8).prop_map(|(a, c)| dot(a, c)), 0..16)
     }
 
-    /// Derives a timestamp from the dot, so that each dot always has the same one.
+    /// Derives a deterministic timestamp from the dot.
     fn timestamp(dot: &Dot) -> u64 {
         dot.counter * 10 + dot.actor.node.0
     }
@@ -361,8 +366,8 @@ mod tests {
                 context.truncate(max_actors, |_| false);
                 context
             };
-            // Replicas see prefixes of each actor's history, so a later time
-            // always comes with the earlier counters.
+            // Add all lower counters of each dot, because replicas see a prefix of each actor's
+            // writes.
             let prefix = |dots: &BTreeSet<Dot>| -> BTreeSet<Dot> {
                 dots.iter().flat_map(|d| (1..=d.counter).map(|n| dot(d.actor.node.0, n))).collect()
             };

@@ -20,9 +20,9 @@ use crate::siblings::{SiblingSet, StateHash, Version};
 /// seconds, or for a few minutes if their requests are queued.
 pub const RETENTION_MS: u64 = 10 * 60 * 1_000;
 
-/// Number of periods that the retention time is divided into. The store purges one period at a
-/// time, so a key may be kept for one extra period. Periods count only the node's running time, so
-/// clock errors and pauses cannot shorten the retention.
+/// Number of periods that [`RETENTION_MS`] is divided into. The store purges evicted idempotency
+/// keys one period at a time, so they may be kept for one extra period. Periods count only the
+/// node's running time, so clock errors and pauses cannot shorten the retention.
 pub const RETENTION_PERIODS: u64 = 2;
 
 /// An idempotency key that was evicted from an item's context.
@@ -37,9 +37,9 @@ pub struct EvictedKey {
 fn keys_in_context(context: &Context) -> impl Iterator<Item = EvictedKey> + '_ {
     context.idempotency_keys().flat_map(|(actor, counters)| {
         let to_record =
-            move |request: &u64| IdempotencyRecord::from_hashes(actor.epoch.0, *request);
-        counters.dot_cloud.iter().map(move |request| EvictedKey {
-            idempotency: to_record(request),
+            move |request_hash: &u64| IdempotencyRecord::from_hashes(actor.epoch.0, *request_hash);
+        counters.dot_cloud.iter().map(move |request_hash| EvictedKey {
+            idempotency: to_record(request_hash),
             written_at_us: counters.newest_us,
         })
     })
@@ -71,7 +71,7 @@ pub fn keys_to_look_up(set: &SiblingSet, mutation: &Mutation) -> Vec<u64> {
         }
         Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => set,
         Mutation::Join { planned: new_row, .. } => &new_row.set,
-        // A compare-and-swap does not depend on evicted keys.
+        // Look up nothing: a compare-and-swap does not depend on evicted idempotency keys.
         Mutation::Replace { .. } => return Vec::new(),
     };
     let incoming = incoming.context().idempotency_keys().map(|(actor, _)| actor);
@@ -85,17 +85,17 @@ pub fn keys_to_look_up(set: &SiblingSet, mutation: &Mutation) -> Vec<u64> {
 /// hash.
 pub fn with_evicted_keys(
     mut row: Row,
-    state: StateHash,
-    evicted: &[EvictedKey],
+    state_hash: StateHash,
+    evicted_keys: &[EvictedKey],
 ) -> (Row, StateHash) {
-    if evicted.is_empty() {
-        return (row, state);
+    if evicted_keys.is_empty() {
+        return (row, state_hash);
     }
-    for key in evicted {
+    for key in evicted_keys {
         row.set.record_idempotency_key(key.idempotency, key.written_at_us);
     }
-    let state = row.set.hash();
-    (row, state)
+    let state_hash = row.set.hash();
+    (row, state_hash)
 }
 
 /// Applies a mutation like [`apply`], taking the `evicted` idempotency keys into account. Also
@@ -106,8 +106,8 @@ pub fn apply_with_evicted_keys(
     mutation: Mutation,
 ) -> (Option<Row>, MutationOutcome, Vec<EvictedKey>) {
     if all_keys_fit(row.as_ref(), &mutation) {
-        let (applied, outcome) = apply(row, mutation);
-        return (applied, outcome, Vec::new());
+        let (result, outcome) = apply(row, mutation);
+        return (result, outcome, Vec::new());
     }
     let (Mutation::Sync { set, .. } | Mutation::Repair { set, .. }) = &mutation else {
         return apply_and_collect_evictions(row, evicted, mutation);
@@ -115,21 +115,21 @@ pub fn apply_with_evicted_keys(
     if evicted.is_empty() {
         return apply_and_collect_evictions(row, evicted, mutation);
     }
-    let before = row.clone().unwrap_or_default();
-    let incoming = set.clone();
-    let applied = apply_and_collect_evictions(row.clone(), evicted, mutation.clone());
-    let after = applied.0.as_ref().unwrap_or(&before).set.context();
-    // Without the evicted key in the context, the peer would never learn that its version is a
-    // duplicate, and the replicas would diverge permanently. Keep that version, as after any
-    // truncation.
+    let old_row = row.clone().unwrap_or_default();
+    let incoming_set = set.clone();
+    let result = apply_and_collect_evictions(row.clone(), evicted, mutation.clone());
+    let new_context = result.0.as_ref().unwrap_or(&old_row).set.context();
+    // Skip deduplication if it would drop an incoming sibling whose dot the new context does not
+    // cover. The peer would never learn that the sibling is a duplicate, and the replicas would
+    // diverge permanently.
     let is_uncovered_duplicate = |(dot, version): (Dot, &Version)| {
         let is_evicted = |key| evicted.iter().any(|evicted| evicted.idempotency.dot() == key);
-        version.idempotency_dot().is_some_and(is_evicted) && !after.covers(dot)
+        version.idempotency_dot().is_some_and(is_evicted) && !new_context.covers(dot)
     };
-    if incoming.siblings().any(is_uncovered_duplicate) {
+    if incoming_set.siblings().any(is_uncovered_duplicate) {
         apply_and_collect_evictions(row, &[], mutation)
     } else {
-        applied
+        result
     }
 }
 
@@ -145,9 +145,10 @@ fn incoming_context(mutation: &Mutation) -> &Context {
 /// Returns whether the context stays within the idempotency key limit, so that no eviction has
 /// happened or will happen.
 fn all_keys_fit(row: Option<&Row>, mutation: &Mutation) -> bool {
-    let existing_keys = row.map_or(0, |row| row.set.context().idempotency_keys().count());
-    // The comparison is strict because the write may add a key of its own.
-    existing_keys + incoming_context(mutation).idempotency_keys().count() < MAX_IDEMPOTENCY_KEYS
+    let existing_key_count = row.map_or(0, |row| row.set.context().idempotency_keys().count());
+    // Use `<` to leave room for the write's own idempotency key.
+    existing_key_count + incoming_context(mutation).idempotency_keys().count()
+        < MAX_IDEMPOTENCY_KEYS
 }
 
 fn apply_and_collect_evictions(
@@ -155,11 +156,12 @@ fn apply_and_collect_evictions(
     evicted: &[EvictedKey],
     mutation: Mutation,
 ) -> (Option<Row>, MutationOutcome, Vec<EvictedKey>) {
-    let before = row.clone().unwrap_or_default();
-    let mut candidates: Vec<EvictedKey> = keys_in_context(before.set.context()).collect();
-    // Skip the keys in a client's context: they came from replicas, which already retain them.
+    let old_row = row.clone().unwrap_or_default();
+    let mut eviction_candidates: Vec<EvictedKey> = keys_in_context(old_row.set.context()).collect();
+    // Skip the idempotency keys in a client's causal context: the replicas that issued the context
+    // already retain them.
     if !matches!(mutation, Mutation::Write { .. }) {
-        candidates.extend(keys_in_context(incoming_context(&mutation)));
+        eviction_candidates.extend(keys_in_context(incoming_context(&mutation)));
     }
     let mut row = row;
     if let Some(row) = &mut row {
@@ -173,24 +175,25 @@ fn apply_and_collect_evictions(
         MutationOutcome::Written(_) | MutationOutcome::Synced { .. } | MutationOutcome::Replaced
     );
     if !is_stored {
-        // The mutation was rejected, so it evicted nothing.
+        // The mutation was rejected, so report no evicted idempotency keys.
         return (None, outcome, Vec::new());
     }
-    // The row is unchanged if the only effect was to evict the restored keys again.
-    let new_row = new_row.filter(|new_row| *new_row != before);
+    // Report no new row if the mutation only evicted the idempotency keys that were added back
+    // above.
+    let new_row = new_row.filter(|new_row| *new_row != old_row);
     let outcome = match outcome {
         MutationOutcome::Synced { .. } => MutationOutcome::Synced { changed: new_row.is_some() },
         outcome => outcome,
     };
-    let new_context = new_row.as_ref().unwrap_or(&before).set.context();
-    candidates.retain(|key| {
+    let new_context = new_row.as_ref().unwrap_or(&old_row).set.context();
+    eviction_candidates.retain(|key| {
         let is_already_stored = |evicted: &EvictedKey| {
             evicted.idempotency == key.idempotency && evicted.written_at_us >= key.written_at_us
         };
         !new_context.covers(key.idempotency.dot()) && !evicted.iter().any(is_already_stored)
     });
-    // Keep only the latest timestamp of each key.
-    candidates.sort_unstable_by(|a, b| b.cmp(a));
-    candidates.dedup_by_key(|key| key.idempotency);
-    (new_row, outcome, candidates)
+    // Keep only the latest timestamp of each idempotency key.
+    eviction_candidates.sort_unstable_by(|a, b| b.cmp(a));
+    eviction_candidates.dedup_by_key(|key| key.idempotency);
+    (new_row, outcome, eviction_candidates)
 }

@@ -22,7 +22,7 @@ pub const MIN_TTL_MS: u64 = 1_000;
 /// Maximum TTL, in milliseconds: 100 years. A larger value is most likely in the wrong unit.
 pub const MAX_TTL_MS: u64 = 36_525 * 24 * 3_600 * 1_000;
 
-/// Expiry metadata stored with a version.
+/// Expiry (TTL) metadata stored with each version of an item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Expiry {
     /// Expiry time in microseconds since the Unix epoch, or [`NEVER_EXPIRES_US`].
@@ -43,17 +43,18 @@ pub struct ItemExpiry {
     pub last_write_expiry_us: Option<u64>,
 }
 
-/// The fields of one version that determine the item's expiry time.
+/// The fields of one sibling that determine the item's expiry time.
 #[derive(Clone, Copy, Debug)]
 pub struct VersionExpiry {
-    /// The version's timestamp and effective dot. The greatest pair wins under last-write-wins.
+    /// The sibling's timestamp and tie-breaking dot (write id). The greatest pair wins under
+    /// last-write-wins.
     pub write_order: (u64, Dot),
     /// Expiry time of the value, or [`NEVER_EXPIRES_US`]; `None` for a tombstone.
     pub expires_at_us: Option<u64>,
 }
 
 impl ItemExpiry {
-    /// Computes an item's expiry times from its versions.
+    /// Computes an item's expiry times from its siblings.
     pub fn from_versions(versions: impl Iterator<Item = VersionExpiry>) -> Self {
         let (mut latest_expiry_us, mut last_write) = (None, None::<VersionExpiry>);
         for version in versions {
@@ -97,7 +98,8 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// Updates the offset. `None` keeps the previous one.
+    /// Updates the cluster clock's offset from the local monotonic clock. `None` keeps the previous
+    /// offset.
     pub fn set_offset(&mut self, offset_us: Option<i64>) {
         self.offset_us = offset_us.or(self.offset_us);
     }
@@ -212,7 +214,8 @@ mod tests {
         // On equal timestamps, the write with the greater dot wins.
         assert_eq!(expiry_of(&[(2, true, Some(90)), short], true), Some(10));
         assert_eq!(expiry_of(&[short, (2, true, Some(90))], true), Some(90));
-        // A tombstone has no expiry time, but the values that it hides still expire.
+        // A tombstone has no expiry time, so the item expires with its concurrent value, if there
+        // is one.
         assert_eq!(expiry_of(&[long, deleted], true), Some(90));
         assert_eq!(expiry_of(&[deleted], true), None);
     }

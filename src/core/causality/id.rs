@@ -15,7 +15,7 @@ pub const MAX_PARTITION_KEY_BYTES: usize = 2048;
 /// Maximum size of a sort key (DynamoDB's limit).
 pub const MAX_SORT_KEY_BYTES: usize = 1024;
 
-/// Encoded keys up to this size are built on the stack.
+/// Encoded item keys up to this size are built on the stack.
 const STACK_KEY_BYTES: usize = 128;
 
 /// Hashes `parts` to a fixed-size id: the first 8 bytes of their MD5, big-endian.
@@ -57,14 +57,15 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The id of one generation of a table. A table that is dropped and re-created gets a new id and
-/// shares no data with its predecessor. The id is derived from the name and generation, so
+/// A table's id, derived from the table's name and generation (a counter that increases when the
+/// table is re-created). A re-created table therefore shares no data with its predecessor, while
 /// concurrent creation on two nodes yields a single table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TableId(pub u64);
 
 impl TableId {
-    /// Derives a table's id from its name and generation.
+    /// Derives a table's id from its name and generation (a counter that increases when the table
+    /// is re-created).
     pub fn from_name(name: &str, generation: u64) -> Self {
         TableId(md5_u64(&[b"table\0", name.as_bytes(), b"\0", &generation.to_be_bytes()]))
     }
@@ -163,7 +164,8 @@ impl Borrow<[u8]> for ItemKey {
 }
 
 impl ItemKey {
-    /// Encodes a key. The caller must have validated the lengths.
+    /// Encodes an item key. The caller must have validated the lengths of the partition key and
+    /// sort key.
     pub fn new(table: TableId, partition_key: &[u8], sort_key: Option<&[u8]>) -> Self {
         debug_assert!((1..=MAX_PARTITION_KEY_BYTES).contains(&partition_key.len()));
         debug_assert!(sort_key.is_none_or(|key| (1..=MAX_SORT_KEY_BYTES).contains(&key.len())));
@@ -174,8 +176,8 @@ impl ItemKey {
             // Fast path: build a short key on the stack and copy it once.
             let (table_id, rest) = stack_buffer.split_at_mut(8);
             table_id.copy_from_slice(&table.0.to_be_bytes());
-            let (first, rest) = rest.split_at_mut(partition_key.len());
-            first.copy_from_slice(partition_key);
+            let (partition_key_slot, rest) = rest.split_at_mut(partition_key.len());
+            partition_key_slot.copy_from_slice(partition_key);
             rest[1] = 1;
             rest[2..][..sort_key.len()].copy_from_slice(sort_key);
             return ItemKey(stack_buffer[..length].into());
@@ -197,15 +199,15 @@ impl ItemKey {
     /// Returns `None` for table id 0.
     pub fn before_table(table: TableId) -> Option<Self> {
         let previous_table = TableId(table.0.checked_sub(1)?);
-        let last = [0xff; MAX_PARTITION_KEY_BYTES];
-        Some(ItemKey::new(previous_table, &last, Some(&[0xff; MAX_SORT_KEY_BYTES])))
+        let max_partition_key = [0xff; MAX_PARTITION_KEY_BYTES];
+        Some(ItemKey::new(previous_table, &max_partition_key, Some(&[0xff; MAX_SORT_KEY_BYTES])))
     }
 
     /// Validates an encoded key. Returns `None` if it is malformed or exceeds the size limits.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (partition_key, sort_key) = Self::decoded_lengths(bytes)?;
-        let is_within_limits = (1..=MAX_PARTITION_KEY_BYTES).contains(&partition_key)
-            && sort_key <= MAX_SORT_KEY_BYTES;
+        let (partition_key_len, sort_key_len) = Self::decoded_lengths(bytes)?;
+        let is_within_limits = (1..=MAX_PARTITION_KEY_BYTES).contains(&partition_key_len)
+            && sort_key_len <= MAX_SORT_KEY_BYTES;
         is_within_limits.then(|| ItemKey(bytes.into()))
     }
 
@@ -213,20 +215,20 @@ impl ItemKey {
     /// is invalid. Hot path: runs for every message that carries a key.
     fn decoded_lengths(bytes: &[u8]) -> Option<(usize, usize)> {
         let mut rest = bytes.get(8..)?;
-        let mut partition_key = 0;
+        let mut partition_key_len = 0;
         loop {
             let zero_index = memchr::memchr(0, rest)?;
-            partition_key += zero_index;
+            partition_key_len += zero_index;
             match rest.get(zero_index + 1)? {
-                0xff => partition_key += 1,
-                1 => return Some((partition_key, rest.len() - zero_index - 2)),
+                0xff => partition_key_len += 1,
+                1 => return Some((partition_key_len, rest.len() - zero_index - 2)),
                 _ => return None,
             }
             rest = &rest[zero_index + 2..];
         }
     }
 
-    /// Returns the encoded key.
+    /// Returns the encoded item key.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -304,7 +306,7 @@ mod tests {
 
     #[test]
     fn ring_position_is_md5_of_table_and_key() {
-        // From `printf 'carts\0alice' | md5sum`.
+        // The expected value is the output of `printf 'carts\0alice' | md5sum`.
         assert_eq!(
             RingPosition::from_key("carts", b"alice").to_string(),
             "54fb3cdc0463d0f967e84de1e79b75fb"
@@ -316,21 +318,21 @@ mod tests {
 
     #[test]
     fn before_table_sorts_between_adjacent_tables() {
-        let before = ItemKey::before_table(TableId(7)).expect("the table id is not 0");
-        assert_eq!(ItemKey::decode(before.as_bytes()), Some(before.clone()));
+        let boundary_key = ItemKey::before_table(TableId(7)).expect("the table id is not 0");
+        assert_eq!(ItemKey::decode(boundary_key.as_bytes()), Some(boundary_key.clone()));
         let first_key = ItemKey::new(TableId(7), &[0], None);
-        let previous_table = ItemKey::new(TableId(6), &[0xff; 9], Some(&[0xff; 9]));
-        assert!(previous_table < before && before < first_key);
+        let previous_table_key = ItemKey::new(TableId(6), &[0xff; 9], Some(&[0xff; 9]));
+        assert!(previous_table_key < boundary_key && boundary_key < first_key);
         assert_eq!(ItemKey::before_table(TableId(0)), None);
     }
 
     #[test]
     fn short_and_long_keys_round_trip() {
         for length in 1..2 * STACK_KEY_BYTES {
-            let plain = vec![7; length];
-            let mut with_trailing_zero = plain.clone();
+            let key_without_zeros = vec![7; length];
+            let mut with_trailing_zero = key_without_zeros.clone();
             with_trailing_zero.push(0);
-            for partition_key in [plain, with_trailing_zero] {
+            for partition_key in [key_without_zeros, with_trailing_zero] {
                 for sort_key in [None, Some(vec![9]), Some(vec![0; STACK_KEY_BYTES / 2])] {
                     let key = ItemKey::new(TableId(5), &partition_key, sort_key.as_deref());
                     let zeros = partition_key.iter().filter(|byte| **byte == 0).count();

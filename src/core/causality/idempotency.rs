@@ -46,11 +46,12 @@ pub const MAX_IDEMPOTENCY_KEYS: usize = 16;
 /// other services.
 pub const RETENTION_AFTER_DELETE_US: u64 = 24 * 3600 * 1_000_000;
 
-/// Lower bound for a request hash. The hash serves as a dot counter, and must not be taken for the
-/// start of a contiguous range.
+/// Lower bound for a request hash. The hash is stored as a counter in a causal context, where
+/// counter 1 would be folded into the version vector.
 const MIN_REQUEST_HASH: u64 = 2;
 
-/// The reserved counter of marker dots. No context ever covers it.
+/// The counter of the marker dot, which tags a sibling as the result of an operation that the merge
+/// module deduplicates. No causal context covers this counter.
 const MARKER_COUNTER: u64 = MIN_REQUEST_HASH - 1;
 
 /// 64-bit hashes of a write's idempotency key and of its request.
@@ -66,7 +67,7 @@ pub enum IdempotencyStatus {
     New,
     /// The same request has already been applied.
     AlreadyApplied,
-    /// The key was already used for a different request.
+    /// The idempotency key was already used for a different request.
     KeyReused,
 }
 
@@ -110,13 +111,14 @@ impl IdempotencyRecord {
         Actor { node: NodeId::UNSPECIFIED, epoch: Epoch(self.key_hash) }
     }
 
-    /// Returns the synthetic dot that records this key and request in a causal context.
+    /// Returns the synthetic dot (write id) that records this idempotency key and request hash in a
+    /// causal context.
     pub fn dot(self) -> Dot {
         Dot { actor: self.actor(), counter: self.request_hash }
     }
 
-    /// Returns the dot that tags a version as the result of an operation that the module itself
-    /// deduplicates.
+    /// Returns the synthetic dot (write id) that tags a sibling as the result of an operation that
+    /// the merge module deduplicates.
     pub fn marker_dot(self) -> Dot {
         Dot { actor: self.actor(), counter: MARKER_COUNTER }
     }
@@ -126,8 +128,8 @@ impl IdempotencyRecord {
         context.max_counter(self.actor()) > 0
     }
 
-    /// Returns the id that modules use to deduplicate the operation. It depends on both key and
-    /// request.
+    /// Returns the id that merge modules use to deduplicate the operation, derived from the
+    /// idempotency key and the request hash.
     pub fn operation_id(self) -> u64 {
         self.key_hash ^ self.request_hash.rotate_left(32)
     }
@@ -180,16 +182,16 @@ mod tests {
         Some(IdempotencyRecord::new(&item(), key.as_bytes(), &[request.as_bytes()]))
     }
 
-    fn write(
+    fn write_mutation(
         row: &Row,
         node: &str,
-        client: &Context,
+        client_context: &Context,
         value: &str,
         idempotency: Option<IdempotencyRecord>,
     ) -> Mutation {
         Mutation::Write {
             write: ClientWrite {
-                client_context: client.clone(),
+                client_context: client_context.clone(),
                 value: Some(Bytes::from(value.to_owned())),
                 content_type: "text/plain".into(),
                 idempotency,
@@ -211,14 +213,14 @@ mod tests {
     fn put(
         row: &mut Row,
         node: &str,
-        client: &Context,
+        client_context: &Context,
         value: &str,
         idempotency: Option<IdempotencyRecord>,
     ) -> AppliedWrite {
-        let (after, outcome) =
-            apply(Some(row.clone()), write(row, node, client, value, idempotency));
-        if let Some(after) = after {
-            *row = after;
+        let (new_row, outcome) =
+            apply(Some(row.clone()), write_mutation(row, node, client_context, value, idempotency));
+        if let Some(new_row) = new_row {
+            *row = new_row;
         }
         match outcome {
             MutationOutcome::Written(written) => written,
@@ -238,7 +240,7 @@ mod tests {
         b.set.sync(&a.set);
         assert_eq!(a.set, b.set);
         assert_eq!(a.set.len(), 2);
-        // The token of either attempt covers the version.
+        // A write that uses the causal context of either attempt supersedes the retried write.
         for context in [first.delta.context(), retry.delta.context()] {
             let mut after = a.clone();
             let next = put(&mut after, "a", context, "bread", None);
@@ -265,8 +267,9 @@ mod tests {
     fn key_reuse_with_different_request_is_rejected() {
         let mut row = Row::default();
         put(&mut row, "a", &Context::new(), "milk", idempotency("k", "milk"));
-        let other = write(&row, "a", &Context::new(), "bread", idempotency("k", "bread"));
-        assert_eq!(apply(Some(row.clone()), other), (None, MutationOutcome::KeyReused));
+        let conflicting_write =
+            write_mutation(&row, "a", &Context::new(), "bread", idempotency("k", "bread"));
+        assert_eq!(apply(Some(row.clone()), conflicting_write), (None, MutationOutcome::KeyReused));
     }
 
     #[test]
@@ -296,7 +299,7 @@ mod tests {
         row: &mut Row,
         node: &str,
         now_us: u64,
-        number: u8,
+        operation_number: u8,
         idempotency: Option<IdempotencyRecord>,
     ) {
         if idempotency.is_some_and(|idempotency| {
@@ -311,13 +314,13 @@ mod tests {
             fresh_epoch: Epoch(5),
         };
         let mut merged_state = merged_state(&row.set);
-        let (planned, dot, at_us) = mint_operation_dot(row.clone(), &mint_params);
+        let (planned_row, dot, at_us) = mint_operation_dot(row.clone(), &mint_params);
         let (counter, operations) = merged_state.entry(dot.actor).or_default();
         *counter = dot.counter;
-        operations.push(number);
+        operations.push(operation_number);
         let state = Bytes::from(postcard::to_stdvec(&merged_state).expect("the state serializes"));
         let state = (state, "application/octet-stream".into());
-        *row = plan_operation(planned, (dot, at_us), state, None, idempotency, 10);
+        *row = plan_operation(planned_row, (dot, at_us), state, None, idempotency, 10);
     }
 
     type OperationsByActor = BTreeMap<Actor, (u64, Vec<u8>)>;
@@ -345,22 +348,24 @@ mod tests {
 
     #[test]
     fn operation_is_deduplicated_when_primary_crashes_before_replicating() {
-        for (first, next) in [("a", "b"), ("b", "a")] {
-            let mut crashed = Row::default();
-            apply_operation(&mut crashed, first, 1, 1, idempotency("1", "+1"));
-            let mut survivor = Row::default();
-            survivor.set.sync(&crashed.set);
-            apply_operation(&mut crashed, first, 2, 2, idempotency("2", "+2"));
-            apply_operation(&mut survivor, next, 3, 2, idempotency("2", "+2"));
-            let mut later = survivor.clone();
-            apply_operation(&mut later, next, 4, 3, idempotency("3", "+3"));
-            for (other_replica, expected) in [(survivor, vec![1, 2]), (later, vec![1, 2, 3])] {
-                let (mut local, mut remote) = (crashed.clone(), other_replica.clone());
+        for (first_node, retry_node) in [("a", "b"), ("b", "a")] {
+            let mut crashed_row = Row::default();
+            apply_operation(&mut crashed_row, first_node, 1, 1, idempotency("1", "+1"));
+            let mut survivor_row = Row::default();
+            survivor_row.set.sync(&crashed_row.set);
+            apply_operation(&mut crashed_row, first_node, 2, 2, idempotency("2", "+2"));
+            apply_operation(&mut survivor_row, retry_node, 3, 2, idempotency("2", "+2"));
+            let mut later_row = survivor_row.clone();
+            apply_operation(&mut later_row, retry_node, 4, 3, idempotency("3", "+3"));
+            for (other_replica, expected) in
+                [(survivor_row, vec![1, 2]), (later_row, vec![1, 2, 3])]
+            {
+                let (mut local, mut remote) = (crashed_row.clone(), other_replica.clone());
                 assert!(local.set.sync(&other_replica.set));
-                assert!(remote.set.sync(&crashed.set));
+                assert!(remote.set.sync(&crashed_row.set));
                 assert_eq!(local.set, remote.set);
                 assert_eq!(operations(&local.set), expected);
-                apply_operation(&mut local, first, 5, 4, None);
+                apply_operation(&mut local, first_node, 5, 4, None);
                 remote.set.sync(&local.set);
                 assert_eq!(operations(&remote.set), [expected, vec![4]].concat());
             }
@@ -373,7 +378,7 @@ mod tests {
         ApplyOperation(usize, bool),
         /// Retries, at this node, the last operation that had an idempotency key.
         Retry(usize),
-        /// The first node merges the full state of the second.
+        /// The node at the first index merges in the full state of the node at the second index.
         Sync(usize, usize),
     }
 

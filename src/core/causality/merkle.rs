@@ -65,14 +65,15 @@ fn digest(parts: &[&[u8]]) -> u128 {
     u128::from_be_bytes(bytes)
 }
 
-/// Returns the index of the key's bucket in a tree with `width` buckets.
+/// Returns the index of the item key's leaf bucket in a Merkle tree with `width` buckets.
 pub fn bucket_of(key: &ItemKey, width: u32) -> u32 {
     (digest(&[key.as_bytes()]) % u128::from(width)) as u32
 }
 
-/// Hashes an item's key hash together with its state hash, which covers its context and dots.
-fn leaf_hash(key: u128, state: StateHash) -> u128 {
-    digest(&[&key.to_be_bytes(), &state.0])
+/// Computes an item's Merkle leaf hash from the hash of the item key and the hash of the item's
+/// state.
+fn leaf_hash(key_hash: u128, state_hash: StateHash) -> u128 {
+    digest(&[&key_hash.to_be_bytes(), &state_hash.0])
 }
 
 /// The Merkle tree of one partition.
@@ -132,25 +133,30 @@ impl MerkleTree {
             return None;
         }
         let child_level = self.level(level + 1);
-        let first = index.checked_mul(FANOUT)? as usize;
-        let children = child_level.get(first..first + FANOUT as usize)?;
+        let first_child_index = index.checked_mul(FANOUT)? as usize;
+        let children = child_level.get(first_child_index..first_child_index + FANOUT as usize)?;
         Some(children.iter().copied().map(MerkleHash).collect())
     }
 
     /// Updates the tree after an item's state hash changed. `None` means that the item is absent.
-    pub fn update(&mut self, key: &ItemKey, before: Option<StateHash>, after: Option<StateHash>) {
+    pub fn update(
+        &mut self,
+        key: &ItemKey,
+        old_hash: Option<StateHash>,
+        new_hash: Option<StateHash>,
+    ) {
         let key = digest(&[key.as_bytes()]);
         let hash = |state: Option<StateHash>| state.map_or(0, |state| leaf_hash(key, state));
-        let difference = hash(after).wrapping_sub(hash(before));
+        let difference = hash(new_hash).wrapping_sub(hash(old_hash));
         let mut index = (key % u128::from(self.width())) as usize;
         for level in (0..=self.depth).rev() {
             let node_hash = &mut self.hashes[level_offset(level) + index];
             *node_hash = node_hash.wrapping_add(difference);
             index /= FANOUT as usize;
         }
-        // A corrupt row may or may not have been counted, so the count can be wrong until the tree
-        // is rebuilt.
-        self.item_count = match (before, after) {
+        // Decrement with saturation: a corrupt row may never have been counted, so the count can be
+        // wrong until the tree is rebuilt.
+        self.item_count = match (old_hash, new_hash) {
             (None, Some(_)) => self.item_count + 1,
             (Some(_), None) => self.item_count.saturating_sub(1),
             _ => self.item_count,
@@ -188,18 +194,18 @@ mod tests {
     #[test]
     fn update_changes_one_path_from_root_to_bucket() {
         let mut tree = MerkleTree::new(256);
-        let empty = tree.clone();
+        let empty_tree = tree.clone();
         tree.update(&key(7), None, state(1));
         let bucket = bucket_of(&key(7), 256);
         assert_eq!(tree.item_count(), 1);
         for level in 0..=2 {
-            let differing: Vec<usize> = (0..tree.level(level).len())
-                .filter(|&index| tree.level(level)[index] != empty.level(level)[index])
+            let differing_indexes: Vec<usize> = (0..tree.level(level).len())
+                .filter(|&index| tree.level(level)[index] != empty_tree.level(level)[index])
                 .collect();
-            assert_eq!(differing, [(bucket / FANOUT.pow(2 - level)) as usize]);
+            assert_eq!(differing_indexes, [(bucket / FANOUT.pow(2 - level)) as usize]);
         }
         tree.update(&key(7), state(1), None);
-        assert_eq!(tree, empty);
+        assert_eq!(tree, empty_tree);
     }
 
     proptest! {

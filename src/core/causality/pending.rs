@@ -17,7 +17,7 @@ const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 /// A deterministic hash map from locally generated ids to in-flight work.
 #[derive(Debug)]
 pub struct PendingMap<K, V> {
-    /// The load factor is at most 0.5, which keeps probe sequences short.
+    /// The hash table's slots. At most half are occupied, which keeps probe sequences short.
     slots: Box<[Option<(K, V)>]>,
     len: usize,
 }
@@ -182,15 +182,18 @@ mod tests {
             let hashes_near_end = |key: &u64| map.home_slot(*key) >= MIN_SLOTS - 2;
             (0..).filter(hashes_near_end).take(capacity).collect()
         };
-        for removed in 0..capacity {
+        for removed_index in 0..capacity {
             let mut map = PendingMap::new();
             for key in &colliding_keys {
                 assert_eq!(map.insert(*key, *key), None);
             }
             assert_eq!(map.slots.len(), MIN_SLOTS, "the map must not have grown");
-            assert_eq!(map.remove(&colliding_keys[removed]), Some(colliding_keys[removed]));
+            assert_eq!(
+                map.remove(&colliding_keys[removed_index]),
+                Some(colliding_keys[removed_index])
+            );
             for (index, key) in colliding_keys.iter().enumerate() {
-                assert_eq!(map.get(key), (index != removed).then_some(key));
+                assert_eq!(map.get(key), (index != removed_index).then_some(key));
             }
         }
     }
@@ -200,8 +203,8 @@ mod tests {
         let mut map = PendingMap::new();
         for round in 0..64_u64 {
             // Fill the map to its maximum load, starting from an arbitrary key.
-            let first = round.wrapping_mul(0x1234_5678_9abc_def1);
-            let keys = (0..512).map(|number| first.wrapping_add(number));
+            let first_key = round.wrapping_mul(0x1234_5678_9abc_def1);
+            let keys = (0..512).map(|number| first_key.wrapping_add(number));
             for key in keys.clone() {
                 map.insert(key, ());
             }

@@ -12,8 +12,8 @@ pub const ARE_COMPILED_IN: bool = cfg!(debug_assertions);
 /// A bug that tests can enable. Each variant describes the incorrect behaviour.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PlantedBug {
-    /// A node that lost its write counter for an item reuses its old epoch, and so issues duplicate
-    /// dots.
+    /// Planted bug: a node that lost its write counter for an item reuses its old actor epoch, and
+    /// so issues duplicate dots (write ids).
     EpochReused,
     /// A restarting node continues its old actor epochs, although its disk may have been restored
     /// from a backup.
@@ -30,11 +30,13 @@ pub enum PlantedBug {
     EmptyFallbackCounts,
     /// A duplicate of a forwarded request is applied again.
     DuplicateForwardApplied,
-    /// Syncing keeps siblings that the other side has superseded.
+    /// Planted bug: merging two replicas' states keeps siblings that the other replica has
+    /// superseded.
     SyncKeepsDominated,
-    /// A delta carries the context of the entire row instead of the client's context.
+    /// Planted bug: a replicated write carries the causal context of the entire row instead of the
+    /// client's context.
     DeltaCarriesRow,
-    /// Read repair sends nothing.
+    /// Planted bug: read repair sends no updates to stale replicas.
     ReadRepairSkipped,
     /// No hint is stored for a primary that is slow but not down.
     SlowPrimaryUnhinted,
@@ -56,7 +58,8 @@ pub enum PlantedBug {
     ForwardRetriedBlindly,
     /// Tombstones are purged by age alone, without confirmation from the replicas.
     TombstonesPurgedByAge,
-    /// A misplaced row is deleted before its primaries acknowledge it.
+    /// Planted bug: a node deletes a row that belongs on other nodes before those nodes have
+    /// acknowledged receiving the row.
     MisplacedRowDroppedEarly,
     /// A node reports its rebuild as complete without transferring data.
     RebuildSkipped,
@@ -66,7 +69,7 @@ pub enum PlantedBug {
     TreesKeepRemovedRows,
     /// A catalog change succeeds once a single node has stored it.
     PublishedWithoutQuorum,
-    /// A node acknowledges offered modules that it does not have.
+    /// Planted bug: a node acknowledges WASM modules offered by a peer without having stored them.
     MissingModuleAcknowledged,
     /// A node acknowledges a catalog update before persisting it.
     CatalogAckBeforePersist,
@@ -85,9 +88,11 @@ pub enum PlantedBug {
     /// A node does not detect that its disk was rolled back to a snapshot taken while it was
     /// running.
     DiskRollbackUndetected,
-    /// A restored disk that predates tombstone GC is merged like a recent one.
+    /// Planted bug: a node restored from a backup older than the last tombstone GC replicates its
+    /// stale rows, which can resurrect deleted items.
     StaleDiskMerged,
-    /// A single-node cluster does not dissolve to join the existing cluster.
+    /// Planted bug: a node that formed a single-node cluster never abandons that cluster to join
+    /// the existing one.
     SingletonClusterNeverJoins,
     /// A scan page includes keys from one replica beyond the range that the other replicas
     /// returned.
@@ -147,7 +152,8 @@ pub enum PlantedBug {
     JointQuorumIgnoresOldVoters,
     /// A new leader treats a membership change from an earlier term as committed.
     InheritedConfigAssumedCommitted,
-    /// An unreachable member and the witness that replaces it both have a vote.
+    /// Planted bug: an unreachable Raft member and the witness (log-only voter) that replaces the
+    /// member both have a vote.
     VoteCountsTwice,
     /// Witnesses (log-only voters) can form a majority by themselves.
     WitnessMajorityAllowed,
@@ -157,24 +163,26 @@ pub enum PlantedBug {
     RejectionSkipsReadIndex,
     /// A Raft leader acknowledges a write before it is committed.
     AnsweredUncommitted,
-    /// A Raft leader expires deduplication entries locally instead of through the log, and applies
-    /// retries again.
+    /// Planted bug: a Raft leader expires deduplication entries locally instead of through the log,
+    /// so a retried request is applied twice.
     DedupExpiredLocally,
     /// The rejection of a retried request is not recorded in the deduplication table.
     RejectionNotRecorded,
-    /// A delayed first attempt is applied although its retry already was.
+    /// Planted bug: a request's delayed first attempt is applied after the retry has already been
+    /// applied.
     LateFirstAttemptApplied,
     /// A leader evaluates a request against a store read that predates an applied entry.
     StaleStoreReadUsed,
-    /// Each node derives item versions from the time at which it learned of the bootstrap.
+    /// Planted bug: each node derives item version numbers from the time at which that node learned
+    /// of the Raft bootstrap, so the numbers can decrease.
     ItemVersionRegresses,
     /// A node that bootstraps the Raft groups ignores proposals that other nodes have accepted.
     BootstrapIgnoresAcceptedProposal,
     /// After quorum loss, forced reconfiguration picks a survivor whose log is not the most
     /// complete.
     RecoveryFromShorterLog,
-    /// Forced reconfiguration continues from the survivor's item versions, so versions can be
-    /// issued twice.
+    /// Planted bug: recovery from quorum loss continues from the surviving member's item version
+    /// numbers, so a number can be issued twice.
     RecoveryReusesVersions,
     /// A lock expires by the wall clock, which can jump.
     LockExpiresByWallClock,
@@ -186,13 +194,15 @@ pub enum PlantedBug {
     VoterBeforeSnapshot,
     /// A node that leaves a Raft group discards its last log position.
     RemovedMemberLosesLogPosition,
-    /// A witness, or a member that is still receiving a snapshot, serves requests.
+    /// Planted bug: a witness (log-only voter), or a member that is still receiving a snapshot,
+    /// serves requests.
     ServesWithoutFullState,
     /// A member applies a snapshot page that is older than its applied log entries.
     StaleSnapshotPageApplied,
-    /// A corrupt row is repaired with a stale version.
+    /// Planted bug: a corrupt row is repaired with an outdated copy.
     RepairedWithStaleRow,
-    /// The replica consistency check compares rows written after the log index that it chose.
+    /// Planted bug: the replica consistency check also compares rows written after the log index
+    /// being checked.
     AuditIgnoresConcurrentWrites,
     /// A member that installs a snapshot keeps its previous items.
     SnapshotKeepsOldItems,

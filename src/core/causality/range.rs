@@ -67,7 +67,8 @@ impl KeyRange {
         start: Option<&[u8]>,
         end: Option<&[u8]>,
     ) -> Self {
-        // Without its terminator, an encoded partition key preserves both order and prefixes.
+        // Strip the two-byte terminator from the encoded partition key, so that the bound also
+        // works as a prefix.
         let encode_bound = |key: &[u8]| {
             if key.is_empty() {
                 table.0.to_be_bytes().to_vec()
@@ -134,7 +135,7 @@ impl KeyRange {
         &self,
         map: &'m BTreeMap<ItemKey, T>,
     ) -> impl DoubleEndedIterator<Item = (&'m ItemKey, &'m T)> + use<'m, T> {
-        // An empty range may have inverted bounds, for which `BTreeMap::range` panics.
+        // Use `start` as the end of an empty range: `BTreeMap::range` panics on inverted bounds.
         let end = if self.is_empty() { Some(self.start()) } else { self.end() };
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
         map.range::<[u8], _>((Bound::Included(self.start()), end))
@@ -176,12 +177,12 @@ mod tests {
 
     #[test]
     fn table_range_excludes_adjacent_tables() {
-        let last = TableId(u64::MAX);
-        let item_partition_key = |table| ItemKey::new(table, &[0xff; 9], Some(&[0xff; 9]));
-        assert!(KeyRange::for_table(last).contains(&item_partition_key(last)));
-        assert!(!KeyRange::for_table(last).contains(&item_partition_key(TableId(u64::MAX - 1))));
-        assert!(!KeyRange::for_table(TableId(7)).contains(&item_partition_key(TableId(8))));
-        assert!(!KeyRange::for_table(TableId(7)).contains(&item_partition_key(TableId(6))));
+        let last_table = TableId(u64::MAX);
+        let key_in_table = |table| ItemKey::new(table, &[0xff; 9], Some(&[0xff; 9]));
+        assert!(KeyRange::for_table(last_table).contains(&key_in_table(last_table)));
+        assert!(!KeyRange::for_table(last_table).contains(&key_in_table(TableId(u64::MAX - 1))));
+        assert!(!KeyRange::for_table(TableId(7)).contains(&key_in_table(TableId(8))));
+        assert!(!KeyRange::for_table(TableId(7)).contains(&key_in_table(TableId(6))));
         assert!(!KeyRange::for_table(TableId(7)).is_empty());
     }
 

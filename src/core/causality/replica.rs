@@ -34,7 +34,8 @@ pub struct Row {
 pub struct LastMintedDot {
     epoch: [u8; 8],
     counter: u64,
-    /// The store's incarnation when the dot was minted.
+    /// The store's incarnation when the dot was minted. Under another incarnation the row may be
+    /// stale, so the counter is not continued.
     incarnation: u64,
 }
 
@@ -45,7 +46,8 @@ pub struct MintParams {
     pub incarnation: u64,
     /// The wall clock, in microseconds since the Unix epoch.
     pub now_us: u64,
-    /// The epoch to use if continuing the row's current epoch is unsafe.
+    /// A random actor epoch, used if the node cannot safely continue its write counter for this
+    /// item.
     pub fresh_epoch: Epoch,
 }
 
@@ -62,14 +64,15 @@ pub struct SiblingLimits {
     pub merge_threshold: Option<usize>,
     /// Sibling count above which a write is rejected.
     pub max_siblings: usize,
-    /// Number of actors that a context is truncated to.
+    /// Number of actors (version vector entries) that an item's causal context is truncated to.
     pub max_actors: usize,
 }
 
 /// A client's write that has not been assigned a dot yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClientWrite {
-    /// The client's causal context. The write supersedes exactly the versions that it covers.
+    /// The client's causal context. The write supersedes exactly the siblings that this context
+    /// covers.
     pub client_context: Context,
     /// The new value, or `None` for a delete.
     pub value: Option<Bytes>,
@@ -99,9 +102,9 @@ pub enum Mutation {
     Repair { set: SiblingSet, max_actors: usize },
     /// Compare-and-swap: stores `row` if the current state hash equals `expected`.
     Replace { expected: StateHash, row: Row },
-    /// Merges `planned` into the current row, keeping concurrent updates from peers. Fails if this
-    /// node has minted a dot since `last_minted`, which comes from the row that the plan was based
-    /// on.
+    /// Merges the precomputed row `planned` into the current row, keeping concurrent updates from
+    /// peers. Fails if this node has written the item since `planned` was computed, which is
+    /// detected by comparing `last_minted`.
     Join { last_minted: Option<LastMintedDot>, planned: Row, max_actors: usize },
 }
 
@@ -117,9 +120,9 @@ pub enum MutationOutcome {
     NeedsMerge(Row),
     /// Rejected: the item would have this many siblings.
     TooManySiblings(usize),
-    /// The peer's state was merged. `changed` is false if it had nothing new.
+    /// The peer's state was merged. `changed` is false if the local row stayed the same.
     Synced { changed: bool },
-    /// The `Replace` or `Join` succeeded.
+    /// A [`Mutation::Replace`] or [`Mutation::Join`] was stored without a conflict.
     Replaced,
     /// Not stored: the item was modified concurrently. Holds the current row.
     Conflict(Row),
@@ -138,7 +141,7 @@ pub struct AppliedWrite {
 /// changed, or if a context has a higher counter for this node than the one it last minted. Reusing
 /// a dot would silently lose a write (Riak issue kv679).
 fn mint_dot(row: &mut Row, client_context: &Context, mint_params: &MintParams) -> (Dot, u64) {
-    let resumable = row.last_minted.filter(|last_minted| {
+    let resumable_dot = row.last_minted.filter(|last_minted| {
         let actor =
             Actor { node: mint_params.node, epoch: Epoch(u64::from_be_bytes(last_minted.epoch)) };
         let max_seen_counter =
@@ -147,7 +150,7 @@ fn mint_dot(row: &mut Row, client_context: &Context, mint_params: &MintParams) -
             || (last_minted.incarnation == mint_params.incarnation
                 && max_seen_counter <= last_minted.counter)
     });
-    let (epoch, counter) = match resumable {
+    let (epoch, counter) = match resumable_dot {
         Some(last_minted) => {
             (Epoch(u64::from_be_bytes(last_minted.epoch)), last_minted.counter + 1)
         }
@@ -220,15 +223,15 @@ pub fn plan_merge(
     mint_params: &MintParams,
     max_actors: usize,
 ) -> (Row, Dot) {
-    let newest = row
+    let newest_input = row
         .set
         .siblings()
         .map(|(dot, version)| (version.written_at_us, version.effective_dot(dot)))
         .max();
     let (dot, _) = mint_dot(&mut row, &Context::new(), mint_params);
-    let written_at_us = newest.map_or(mint_params.now_us, |(written_at_us, _)| written_at_us);
+    let written_at_us = newest_input.map_or(mint_params.now_us, |(written_at_us, _)| written_at_us);
     let version = Version {
-        origin_dot: newest.map(|(_, dot)| dot),
+        origin_dot: newest_input.map(|(_, dot)| dot),
         expires: expires.filter(|_| value.is_some()),
         ..Version::new(value, content_type, written_at_us)
     };
@@ -248,13 +251,13 @@ pub fn mint_operation_dot(mut row: Row, mint_params: &MintParams) -> (Row, Dot, 
 /// write with its own timestamp, dot and optional idempotency key.
 pub fn plan_operation(
     mut row: Row,
-    event: (Dot, u64),
+    dot_and_timestamp: (Dot, u64),
     (state, content_type): (Bytes, Arc<str>),
     expires: Option<Expiry>,
     idempotency: Option<IdempotencyRecord>,
     max_actors: usize,
 ) -> Row {
-    let (dot, written_at_us) = event;
+    let (dot, written_at_us) = dot_and_timestamp;
     if let Some(idempotency) = idempotency {
         row.set.record_idempotency_key(idempotency, written_at_us);
     }
@@ -272,37 +275,37 @@ pub fn plan_operation(
 /// version with the idempotency key's marker dot.
 pub fn plan_deduplicated_operation(
     mut row: Row,
-    event: (Dot, u64),
+    dot_and_timestamp: (Dot, u64),
     state: (Bytes, Arc<str>),
     expires: Option<Expiry>,
     idempotency: IdempotencyRecord,
     max_actors: usize,
 ) -> Row {
-    row.set.record_idempotency_key(idempotency, event.1);
-    let mut row = plan_operation(row, event, state, expires, None, max_actors);
-    row.set.set_marker_dot(event.0, idempotency);
+    row.set.record_idempotency_key(idempotency, dot_and_timestamp.1);
+    let mut row = plan_operation(row, dot_and_timestamp, state, expires, None, max_actors);
+    row.set.set_marker_dot(dot_and_timestamp.0, idempotency);
     row
 }
 
-/// Merges `planned` into the current row. Reports a conflict if the planned dot may already be in
-/// use.
+/// Merges the precomputed row `planned` into the current row. Reports a conflict if another write
+/// may already have used the dot (write id) of `planned`.
 fn join(
     row: Row,
     last_minted: Option<LastMintedDot>,
-    planned: &Row,
+    planned_row: &Row,
     max_actors: usize,
 ) -> (Option<Row>, MutationOutcome) {
-    // The planned dot may have been used by another local write, or by a lost local write that a
-    // peer sent back.
+    // Report a conflict if the planned dot may have been used, either by another local write or by
+    // a lost local write that a peer sent back.
     let is_dot_used = |(dot, _)| row.set.context().covers(dot);
-    if row.last_minted != last_minted || planned.set.siblings().any(is_dot_used) {
+    if row.last_minted != last_minted || planned_row.set.siblings().any(is_dot_used) {
         return (None, MutationOutcome::Conflict(row));
     }
-    let mut after = row;
-    after.set.sync(&planned.set);
-    after.set.truncate(max_actors);
-    after.last_minted = planned.last_minted;
-    (Some(after), MutationOutcome::Replaced)
+    let mut new_row = row;
+    new_row.set.sync(&planned_row.set);
+    new_row.set.truncate(max_actors);
+    new_row.last_minted = planned_row.last_minted;
+    (Some(new_row), MutationOutcome::Replaced)
 }
 
 /// Applies a mutation. Returns the row to store (`None` if unchanged) and the outcome.
@@ -319,41 +322,45 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, MutationOutc
                     return (None, MutationOutcome::KeyReused);
                 }
                 Some((idempotency, IdempotencyStatus::AlreadyApplied)) => {
-                    let key = idempotency.dot();
-                    let dot = row.set.find_by_idempotency_dot(key).unwrap_or(key);
+                    let idempotency_dot = idempotency.dot();
+                    let dot =
+                        row.set.find_by_idempotency_dot(idempotency_dot).unwrap_or(idempotency_dot);
                     let delta = row.set;
                     return (None, MutationOutcome::Written(AppliedWrite { dot, delta }));
                 }
             }
-            let before = row.clone();
-            let (mut after, written) = plan_write(row, &write, &mint_params);
-            let siblings = after.set.len();
-            if siblings > 1 && limits.merge_threshold.is_some_and(|threshold| siblings > threshold)
+            let old_row = row.clone();
+            let (mut new_row, written) = plan_write(row, &write, &mint_params);
+            let sibling_count = new_row.set.len();
+            if sibling_count > 1
+                && limits.merge_threshold.is_some_and(|threshold| sibling_count > threshold)
             {
-                return (None, MutationOutcome::NeedsMerge(before));
+                return (None, MutationOutcome::NeedsMerge(old_row));
             }
             // Always accept a write that does not add siblings, so that clients can resolve an item
             // that is over the limit.
             let is_too_large =
-                || siblings > 1 && after.set.max_encoded_bytes() > MAX_SIBLING_SET_BYTES;
-            if siblings > before.set.len() && (siblings > limits.max_siblings || is_too_large()) {
-                return (None, MutationOutcome::TooManySiblings(siblings));
+                || sibling_count > 1 && new_row.set.max_encoded_bytes() > MAX_SIBLING_SET_BYTES;
+            if sibling_count > old_row.set.len()
+                && (sibling_count > limits.max_siblings || is_too_large())
+            {
+                return (None, MutationOutcome::TooManySiblings(sibling_count));
             }
             if !is_planted(PlantedBug::WriteSkipsTruncation) {
-                after.set.truncate(limits.max_actors);
+                new_row.set.truncate(limits.max_actors);
             }
-            (Some(after), MutationOutcome::Written(written))
+            (Some(new_row), MutationOutcome::Written(written))
         }
         Mutation::Sync { set, max_actors } | Mutation::Repair { set, max_actors } => {
-            let mut after = row.clone();
-            after.set.sync(&set);
-            after.set.truncate(max_actors);
-            let changed = after != row;
-            (changed.then_some(after), MutationOutcome::Synced { changed })
+            let mut new_row = row.clone();
+            new_row.set.sync(&set);
+            new_row.set.truncate(max_actors);
+            let changed = new_row != row;
+            (changed.then_some(new_row), MutationOutcome::Synced { changed })
         }
-        Mutation::Replace { expected, row: after } => {
+        Mutation::Replace { expected, row: new_row } => {
             if row.set.hash() == expected || is_planted(PlantedBug::SwapWithoutCompare) {
-                (Some(after), MutationOutcome::Replaced)
+                (Some(new_row), MutationOutcome::Replaced)
             } else {
                 (None, MutationOutcome::Conflict(row))
             }

@@ -14,11 +14,11 @@ use crate::id::NodeId;
 use crate::siblings::{SiblingSet, Version};
 
 /// Returns the sibling set that the restore with id `run` stores for the backed-up `set`.
-pub fn restored(set: &SiblingSet, run: &str) -> SiblingSet {
+pub fn restored(set: &SiblingSet, run_id: &str) -> SiblingSet {
     // Derive the epoch from the state hash, so that different backups of an item get different
     // dots.
     let actor = Actor {
-        node: NodeId::from_name(&format!("restored by {run}")),
+        node: NodeId::from_name(&format!("restored by {run_id}")),
         epoch: Epoch(u64::from_be_bytes(hash_prefix(&set.hash().0))),
     };
     let mut versions: Vec<(Dot, &Version)> =
@@ -45,8 +45,8 @@ mod tests {
     use super::*;
     use crate::samples::arbitrary_rows;
 
-    /// Returns each version's value, timestamp and expiry time, in the order that modules receive
-    /// them.
+    /// Returns each sibling's value, timestamp and expiry time, in the order in which merge modules
+    /// receive the siblings.
     fn values(set: &SiblingSet) -> Vec<(Option<bytes::Bytes>, u64, u64)> {
         let mut versions: Vec<_> =
             set.siblings().map(|(dot, version)| (version.effective_dot(dot), version)).collect();

@@ -59,7 +59,7 @@ pub struct Version<Value = Bytes, Text = Arc<str>> {
 }
 
 impl Version {
-    /// Creates a version without an origin dot or expiry time.
+    /// Creates an item version with `origin_dot` and `expires` unset.
     pub fn new(value: Option<Bytes>, content_type: Arc<str>, written_at_us: u64) -> Self {
         Version {
             value,
@@ -83,8 +83,8 @@ impl Version {
         self.effective_dot(dot) != dot
     }
 
-    /// Returns the dot that reconcilers see: the newest input's dot for a merge result, and
-    /// otherwise the version's own `dot`.
+    /// Returns the dot (write id) that reconcilers see for this sibling: the newest input's dot for
+    /// a merge result, and otherwise the sibling's own `dot`.
     pub fn effective_dot(&self, dot: Dot) -> Dot {
         effective_dot(dot, self.origin_dot)
     }
@@ -165,7 +165,7 @@ impl SiblingSet {
         set
     }
 
-    /// Inserts a new version, and adds its dot and idempotency key to the context.
+    /// Inserts a new sibling, and adds the sibling's dot and idempotency key to the causal context.
     fn insert_version(&mut self, dot: Dot, version: Version) {
         for covered_dot in [Some(dot), version.idempotency_dot()].into_iter().flatten() {
             self.context.add(covered_dot, version.written_at_us);
@@ -173,10 +173,13 @@ impl SiblingSet {
         self.siblings.insert(dot, version);
     }
 
-    /// Returns the dot of the live version written with this idempotency key, if any.
-    pub fn find_by_idempotency_dot(&self, key: Dot) -> Option<Dot> {
+    /// Returns the dot (write id) of the sibling that was written with this idempotency key, if
+    /// any.
+    pub fn find_by_idempotency_dot(&self, idempotency_dot: Dot) -> Option<Dot> {
         let mut versions = self.siblings.iter();
-        versions.find(|(_, version)| version.idempotency_dot() == Some(key)).map(|(dot, _)| *dot)
+        versions
+            .find(|(_, version)| version.idempotency_dot() == Some(idempotency_dot))
+            .map(|(dot, _)| *dot)
     }
 
     /// Returns whether the replica has never seen a write to the item.
@@ -194,7 +197,7 @@ impl SiblingSet {
         self.siblings.iter().map(|(dot, version)| (*dot, version))
     }
 
-    /// Removes the expiry time from all versions.
+    /// Removes the expiry time from all siblings.
     pub fn without_expiry(mut self) -> Self {
         let versions = self.siblings.values_mut();
         versions.for_each(|version| version.expires = None);
@@ -226,8 +229,8 @@ impl SiblingSet {
     /// Returns `None` if there is no value or one never expires.
     pub fn expires_at_us(&self) -> Option<u64> {
         let values = self.siblings.values().filter(|version| !version.is_tombstone());
-        let last_us = values.map(Version::expires_at_us).max();
-        last_us.filter(|last_us| *last_us != NEVER_EXPIRES_US)
+        let latest_expiry_us = values.map(Version::expires_at_us).max();
+        latest_expiry_us.filter(|latest_expiry_us| *latest_expiry_us != NEVER_EXPIRES_US)
     }
 
     /// Returns the item's expiry times, with and without last-write-wins.
@@ -254,8 +257,8 @@ impl SiblingSet {
         expiries.map(|expiry| expiry.created_at_us).max().unwrap_or(0)
     }
 
-    /// Returns a set with the same context and no versions. Merging it removes the current
-    /// versions.
+    /// Returns a set with the same causal context and no siblings. A replica that merges the result
+    /// drops the siblings of `self`.
     pub fn without_versions(&self) -> Self {
         let mut context = self.context.clone();
         if is_planted(PlantedBug::RemovalCoversUnseen) {
@@ -271,9 +274,9 @@ impl SiblingSet {
     pub fn max_encoded_bytes(&self) -> usize {
         let siblings = self.siblings.values();
         siblings.fold(self.context.max_encoded_bytes() + 10, |total, version| {
-            let value = version.value.as_ref().map_or(0, Bytes::len);
-            let expiry = if version.expires.is_some() { 20 } else { 0 };
-            total + 84 + expiry + value + version.content_type.len()
+            let value_bytes = version.value.as_ref().map_or(0, Bytes::len);
+            let expiry_bytes = if version.expires.is_some() { 20 } else { 0 };
+            total + 84 + expiry_bytes + value_bytes + version.content_type.len()
         })
     }
 
@@ -327,12 +330,12 @@ impl SiblingSet {
         self.siblings.insert(dot, version);
     }
 
-    /// Adds an idempotency key to the context without adding a version.
+    /// Adds an idempotency key to the causal context without adding a sibling.
     pub fn record_idempotency_key(&mut self, idempotency: IdempotencyRecord, written_at_us: u64) {
         self.context.add(idempotency.dot(), written_at_us);
     }
 
-    /// Tags the version at `dot` as the result of an operation that the module itself deduplicates.
+    /// Tags the sibling at `dot` as the result of an operation that the merge module deduplicates.
     pub(crate) fn set_marker_dot(&mut self, dot: Dot, idempotency: IdempotencyRecord) {
         if let Some(version) = self.siblings.get_mut(&dot) {
             version.origin_dot = Some(idempotency.marker_dot());
@@ -346,7 +349,7 @@ impl SiblingSet {
     pub fn sync(&mut self, other: &SiblingSet) -> bool {
         let mut duplicates = self.duplicate_operations_in(other);
         duplicates.append(&mut other.duplicate_operations_in(self));
-        let added: Vec<(Dot, Version)> = other
+        let new_siblings: Vec<(Dot, Version)> = other
             .siblings
             .iter()
             .filter(|(dot, version)| {
@@ -362,8 +365,8 @@ impl SiblingSet {
                 || (other.should_keep(*dot, version) && !duplicates.contains(dot))
                 || is_planted(PlantedBug::SyncKeepsDominated)
         });
-        let changed = self.siblings.len() != count_before || !added.is_empty();
-        for (dot, version) in added {
+        let changed = self.siblings.len() != count_before || !new_siblings.is_empty();
+        for (dot, version) in new_siblings {
             self.siblings.insert(dot, version);
         }
         let created_at_us = self.created_at_us();
@@ -373,8 +376,8 @@ impl SiblingSet {
         self.context.join(&other.context) || changed
     }
 
-    /// Returns whether a version that only the other side has survives a merge with this set. Of
-    /// two attempts of the same write, the lower dot survives.
+    /// Returns whether a sibling that only the other replica has survives a merge with this set. If
+    /// two siblings are attempts of the same write, the one with the lower dot survives.
     fn should_keep(&self, dot: Dot, version: &Version) -> bool {
         if self.context.covers(dot) {
             return false;
@@ -407,8 +410,11 @@ impl SiblingSet {
         duplicates.map(|(dot, _)| *dot).collect()
     }
 
-    /// Returns whether this set has seen all of `other` except `dot`, has dropped all versions that
-    /// `other` supersedes, and has no version that could itself be dropped as a duplicate.
+    /// Returns whether all of these hold:
+    ///
+    /// - This set has seen every write in `other` except `dot`.
+    /// - This set has no sibling that `other` has superseded.
+    /// - This set has no sibling that could itself be dropped as a duplicate attempt.
     fn dominates_except(&self, dot: Dot, other: &SiblingSet) -> bool {
         let mut versions = self.siblings.iter();
         versions.all(|(dot, version)| {
@@ -421,19 +427,20 @@ impl SiblingSet {
     /// Returns the idempotency key of the operation that produced this version, matched by
     /// timestamp. Returns `None` if there was none or the match is ambiguous.
     fn operation_key(&self, dot: Dot, version: &Version) -> Option<Actor> {
-        let is_keyed = version.origin_dot == Some(dot);
-        is_keyed.then(|| self.context.unique_idempotency_key_at(version.written_at_us))?
+        let has_idempotency_key = version.origin_dot == Some(dot);
+        has_idempotency_key
+            .then(|| self.context.unique_idempotency_key_at(version.written_at_us))?
     }
 
     /// Drops the oldest actors without a live version from the context; see [`Context::truncate`].
     pub fn truncate(&mut self, max_actors: usize) {
         let siblings = &self.siblings;
         let is_live = |actor: Actor| {
-            let first = Dot { actor, counter: 0 };
-            let next = siblings.lower_bound(&first);
+            let lowest_dot = Dot { actor, counter: 0 };
+            let next_sibling = siblings.lower_bound(&lowest_dot);
             let has_this_key =
                 |version: &Version| version.idempotency_dot().is_some_and(|key| key.actor == actor);
-            next.is_some_and(|(dot, _)| dot.actor == actor)
+            next_sibling.is_some_and(|(dot, _)| dot.actor == actor)
                 || (is_idempotency_key(actor) && siblings.values().any(has_this_key))
         };
         self.context.truncate(max_actors, is_live);

@@ -9,13 +9,15 @@ pub struct Now {
     pub monotonic_ms: u64,
 }
 
-/// Gap between state machine steps that indicates a process pause. Steps normally run every 10 ms,
-/// or a few hundred under load. Requests received before a pause may have timed out at the client.
+/// Minimum gap between two runs of a state machine that indicates a process pause. The gap is
+/// normally 10 ms, or a few hundred ms under load. Requests received before a pause may have timed
+/// out at the client.
 pub const PAUSE_THRESHOLD_MS: u64 = 1_000;
 
 impl Now {
-    /// Returns whether the process was paused since the step at `last`.
-    pub fn was_paused_since(&self, last: Now) -> bool {
-        self.monotonic_ms >= last.monotonic_ms + PAUSE_THRESHOLD_MS
+    /// Returns whether at least [`PAUSE_THRESHOLD_MS`] has passed since the previous clock reading,
+    /// which indicates a process pause.
+    pub fn was_paused_since(&self, previous_reading: Now) -> bool {
+        self.monotonic_ms >= previous_reading.monotonic_ms + PAUSE_THRESHOLD_MS
     }
 }

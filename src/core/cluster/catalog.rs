@@ -79,13 +79,13 @@ pub const MAX_RECONCILERS: usize = 1024;
 /// Number of module versions kept per reconciler for rollback. Adding another evicts the oldest
 /// that is not current, pinned by a table or built in.
 pub const MAX_MODULE_VERSIONS: usize = 64;
-/// Number of other module versions to try when the current one rejects an item's siblings.
+/// Number of other merge module versions to try when the current module rejects an item's siblings.
 /// Operators usually roll back one or two versions, and each attempt costs another merge.
 pub const MAX_FALLBACK_MODULES: usize = 3;
 /// Maximum length of a table or reconciler name, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
-/// Number of earlier generations of a table name that the catalog reports as dropped. Nodes delete
-/// the rows of a dropped table promptly.
+/// Maximum number of dropped tables of the same name whose ids the catalog still reports. Nodes
+/// delete a dropped table's rows promptly, so earlier ids are not needed.
 const MAX_DROPPED_GENERATIONS: u64 = 64;
 
 /// A read or write quorum: a fixed count, a majority of N, or all N replicas.
@@ -113,18 +113,20 @@ impl QuorumSize {
 pub struct Register<T> {
     /// Starts at 1 and increases each time the name is recreated after a deletion.
     pub generation: u64,
-    /// Change counter within the generation. 0 is a config file's initial proposal, which loses to
-    /// any change by an operator.
+    /// Counts changes since the entry was last created. 0 marks an initial value from a config
+    /// file, which loses to any change by an operator.
     pub version: u64,
     /// The value, or `None` if it was deleted.
     pub value: Option<T>,
 }
 
 impl<T: Serialize> Register<T> {
-    /// Returns the sort key for resolving conflicts: the higher generation wins, then a deletion,
-    /// then the higher version, and finally the greater digest as a deterministic tie-breaker.
+    /// Returns the rank that resolves conflicts between copies of a register. Compares, in order:
+    /// the generation (creation count of the name), deletion (which wins), the change counter, and
+    /// the value's digest as a tie-breaker.
     fn precedence(&self) -> (u64, bool, u64, [u8; 32]) {
-        // Hash the oldest encoding, so that all releases pick the same winner.
+        // Hash the value in the first format version's encoding, so that all releases break ties
+        // the same way.
         let bytes = format::encode(&self.value, format::FIRST_VERSION).unwrap_or_default();
         (self.generation, self.value.is_none(), self.version, Digest::of(&bytes).0)
     }
@@ -168,22 +170,23 @@ pub struct Table {
     pub fallback_modules: Arc<[Digest]>,
     /// Whether the table refers to a reconciler that was deleted.
     pub reconciler_deleted: bool,
-    /// The table versions that created its indexes and enabled its change history. `None` if it
-    /// never had either.
+    /// The versions of the table definition at which each index was created and change history was
+    /// enabled. `None` if the table never had indexes or history.
     pub creation_versions: Option<CreationVersions>,
 }
 
 impl Table {
-    /// Returns the sibling limits for writes. A module that violates the merge laws merges only on
-    /// read, never the stored siblings.
+    /// Returns the sibling limits for writes. If the module violates the merge laws (such as
+    /// commutativity), stored siblings are never replaced by their merge; they are merged only for
+    /// reads.
     pub fn limits(&self) -> SiblingLimits {
         let merge_threshold = self.module.as_ref().and_then(|module| {
-            let unlawful = matches!(module.lawfulness, LawCheckResult::Unlawful { .. });
+            let violates_merge_laws = matches!(module.lawfulness, LawCheckResult::Unlawful { .. });
             let default = if module.merges_eagerly() { 1 } else { 16 };
             let fold_above = self.definition.fold_above.unwrap_or(default);
             // Cap the merge threshold, so that a write that can be merged is never rejected for too
             // many siblings.
-            (!unlawful).then(|| fold_above.min(self.definition.max_siblings) as usize)
+            (!violates_merge_laws).then(|| fold_above.min(self.definition.max_siblings) as usize)
         });
         SiblingLimits {
             merge_threshold,
@@ -200,7 +203,8 @@ impl Table {
 
     /// Returns whether the item has expired at `now_us` and is therefore hidden from clients.
     pub fn has_expired(&self, set: &SiblingSet, now_us: u64) -> bool {
-        // The reconciler affects the expiry time only if there are several siblings.
+        // Use the last-write-wins winner's expiry only if there are several siblings to choose
+        // from.
         let has_lww_winner = set.len() > 1 && self.last_write_wins();
         let expires_at_us = has_lww_winner.then(|| set.expiry().expires_at_us(true)).flatten();
         set.is_expired(now_us) || expires_at_us.is_some_and(|expires_at_us| expires_at_us <= now_us)
@@ -229,8 +233,8 @@ fn merge_registers<T: Serialize + Clone + PartialEq>(
     changed
 }
 
-/// Sets a register. Starts a new generation if the name is deleted or unknown, and otherwise
-/// increments the version.
+/// Sets a register's value. Increments `generation` if the name is being created or recreated, and
+/// `version` otherwise.
 fn set_register<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str, value: T) {
     let (generation, version) = match registers.get(name) {
         None => (1, 1),
@@ -268,8 +272,12 @@ impl Catalog {
         let reconcilers_changed = merge_registers(&mut self.reconcilers, &other.reconcilers);
         let histories_changed = self.merge_histories(other);
         let keys_changed = self.keys.merge(&other.keys);
-        let raised = self.require_format_version(other.min_format_version);
-        tables_changed || reconcilers_changed || histories_changed || keys_changed || raised
+        let format_version_raised = self.require_format_version(other.min_format_version);
+        tables_changed
+            || reconcilers_changed
+            || histories_changed
+            || keys_changed
+            || format_version_raised
     }
 
     /// Returns the minimum format version that a member must support. It rises when a feature
@@ -281,9 +289,9 @@ impl Catalog {
     /// Raises the minimum format version to at least `format_version`. Returns whether it
     /// increased.
     fn require_format_version(&mut self, format_version: u32) -> bool {
-        let before = self.min_format_version;
-        self.min_format_version = before.max(format_version);
-        self.min_format_version != before
+        let previous_version = self.min_format_version;
+        self.min_format_version = previous_version.max(format_version);
+        self.min_format_version != previous_version
     }
 
     /// Returns a table's definition, or `None` if the table does not exist.
@@ -304,7 +312,8 @@ impl Catalog {
         self.tables().any(|(_, definition)| definition.is_strict())
     }
 
-    /// Returns whether a table that is being restored is the first generation of its name.
+    /// Returns whether a table that is being restored is the first table ever created under its
+    /// name.
     pub fn is_first_generation(&self, table: &str) -> bool {
         self.tables.get(table).is_some_and(|table| {
             let definition = table.definition();
@@ -319,13 +328,15 @@ impl Catalog {
         entry.is_some_and(|entry| entry.definition().is_none())
     }
 
-    /// Returns the current or last generation of a table name, or 0 if it never existed.
+    /// Returns a table name's latest generation (a counter that rises each time the name is
+    /// created), or 0 if no such table ever existed.
     pub fn generation(&self, table: &str) -> u64 {
         let entry = self.tables.get(table);
         entry.map_or(0, |table| table.entry().generation)
     }
 
-    /// Returns the generation that a table of this name would get if it were created now.
+    /// Returns the generation (creation counter of the name) that the table would get if it were
+    /// created now.
     pub fn next_generation(&self, table: &str, definition: &TableDefinition) -> u64 {
         match self.generation(table) {
             0 => first_generation(definition),
@@ -333,8 +344,9 @@ impl Catalog {
         }
     }
 
-    /// Adopts a table generation that was decided elsewhere, unless this catalog already has it or
-    /// a later one. A `definition` of `None` means that the table was dropped.
+    /// Records a table whose generation (creation counter of the name) was assigned outside this
+    /// catalog. Does nothing unless `generation` exceeds the local one. A `definition` of `None`
+    /// means that the table was dropped.
     pub fn adopt_table(
         &mut self,
         name: &str,
@@ -370,7 +382,7 @@ impl Catalog {
         self.reconcilers.iter().filter_map(|(name, entry)| Some((name, entry.value.as_ref()?)))
     }
 
-    /// Creates or updates a table. The settings that differ get a new version.
+    /// Creates or updates a table. Only settings whose values change get a new version number.
     pub fn set_table(&mut self, name: &str, definition: TableDefinition) {
         self.change_table(name, None, definition);
     }
@@ -414,8 +426,9 @@ impl Catalog {
         self.add_module(name, module, None)
     }
 
-    /// Adds a module version to a reconciler. The current version becomes `keep_current` if given,
-    /// and otherwise the new one. Returns false if no old version can be evicted to fit it.
+    /// Adds a module version to a reconciler and makes it current, unless `keep_current` names the
+    /// version to keep current. Returns false if the version limit is reached and no version can be
+    /// evicted.
     pub(super) fn add_module(
         &mut self,
         name: &str,
@@ -423,9 +436,9 @@ impl Catalog {
         keep_current: Option<Digest>,
     ) -> bool {
         let mut modules = self.reconciler(name).map_or_else(Vec::new, |r| r.modules.clone());
-        let (added, kind) = (module.digest, module.kind);
-        let current = keep_current.unwrap_or(added);
-        let existing = modules.iter().position(|existing| existing.digest == added);
+        let (added_digest, kind) = (module.digest, module.kind);
+        let current = keep_current.unwrap_or(added_digest);
+        let existing = modules.iter().position(|existing| existing.digest == added_digest);
         match existing.map(|index| modules.remove(index)) {
             // A built-in module stays marked as built in, even if a client uploads the same bytes.
             Some(existing) if existing.lawfulness == LawCheckResult::BuiltIn => {
@@ -435,7 +448,7 @@ impl Catalog {
         }
         while modules.len() > MAX_MODULE_VERSIONS {
             let must_keep = |module: &ModuleInfo| {
-                [current, added].contains(&module.digest)
+                [current, added_digest].contains(&module.digest)
                     || module.lawfulness == LawCheckResult::BuiltIn
                     || self.is_pinned(name, module.digest)
             };
@@ -504,20 +517,20 @@ impl Catalog {
         true
     }
 
-    /// Returns the ids of dropped tables, including earlier generations of recreated names, up to
+    /// Returns the ids of dropped tables, including those whose name has been reused, up to
     /// `MAX_DROPPED_GENERATIONS` per name.
     pub fn dropped_table_ids(&self) -> impl Iterator<Item = TableId> + '_ {
         self.tables.iter().flat_map(|(name, entry)| {
             let end_generation = entry.entry().generation + u64::from(entry.definition().is_none());
-            let dropped =
+            let dropped_generations =
                 end_generation.saturating_sub(MAX_DROPPED_GENERATIONS).max(1)..end_generation;
-            dropped.map(move |generation| TableId::from_name(name, generation))
+            dropped_generations.map(move |generation| TableId::from_name(name, generation))
         })
     }
 
     /// Resolves every existing table to its id and module, for use by requests.
     pub fn resolve(&self) -> BTreeMap<Arc<str>, Arc<Table>> {
-        let mut resolved = BTreeMap::new();
+        let mut resolved_tables = BTreeMap::new();
         for (name, entry) in &self.tables {
             let Some(definition) = entry.definition() else {
                 continue;
@@ -541,9 +554,9 @@ impl Catalog {
                 definition: definition.clone(),
                 module,
             };
-            resolved.insert(name.clone(), Arc::new(table));
+            resolved_tables.insert(name.clone(), Arc::new(table));
         }
-        resolved
+        resolved_tables
     }
 
     /// Returns other versions of the reconciler that have the same kind as `module`, most recently
@@ -552,10 +565,10 @@ impl Catalog {
         let Some(definition) = self.reconciler(reconciler) else {
             return Vec::new();
         };
-        let was_current = self.history(reconciler).rev().map(|entry| entry.digest);
+        let previously_current_digests = self.history(reconciler).rev().map(|entry| entry.digest);
         let newest_first = definition.modules.iter().rev().map(|module| module.digest);
         let mut fallbacks = Vec::new();
-        for digest in was_current.chain(newest_first) {
+        for digest in previously_current_digests.chain(newest_first) {
             let other = definition.module(digest).filter(|other| other.kind == module.kind);
             if other.is_some() && digest != module.digest && !fallbacks.contains(&digest) {
                 fallbacks.push(digest);

@@ -66,7 +66,7 @@ pub struct FailureDetector {
     /// The heartbeat interval assumed for a peer without samples.
     expected_interval_ms: u64,
     peers: BTreeMap<NodeId, PeerState>,
-    /// Liveness events not yet taken. `push_event` keeps only the latest per peer.
+    /// Liveness events waiting for `take_events`. Only the latest event per peer is kept.
     events: Vec<LivenessEvent>,
     last_tick_ms: Option<u64>,
 }
@@ -78,7 +78,8 @@ struct PeerState {
     has_direct_contact: bool,
     /// Time of the last message from the peer, or of its last heartbeat relayed by another member.
     last_seen_ms: u64,
-    /// Arrival time of the last heartbeat. `None` after a gap that must not be sampled.
+    /// Arrival time of the last heartbeat. Reset to `None` after an outage or local pause, so that
+    /// the gap is not recorded as a heartbeat interval.
     last_heartbeat_ms: Option<u64>,
     /// Sliding window of recent heartbeat intervals.
     intervals_ms: VecDeque<u64>,
@@ -118,8 +119,8 @@ impl PeerState {
             let mean = self.intervals_ms.iter().sum::<u64>() as f64 / count;
             let squared_deviation =
                 |interval: &u64| (*interval as f64 - mean) * (*interval as f64 - mean);
-            let squares: f64 = self.intervals_ms.iter().map(squared_deviation).sum();
-            (mean, squares / count)
+            let sum_of_squares: f64 = self.intervals_ms.iter().map(squared_deviation).sum();
+            (mean, sum_of_squares / count)
         };
         // Use a deviation of at least a quarter of the mean: gossip partners are random, so a few
         // samples underestimate the variance.
@@ -139,7 +140,7 @@ impl FailureDetector {
         }
     }
 
-    /// Starts tracking a member from the persisted member list. It counts as up and as last seen at
+    /// Starts tracking a peer from the persisted member list. The peer starts as up, last seen at
     /// `now_ms`.
     pub fn add_peer(&mut self, peer: NodeId, now_ms: u64) {
         self.peers.entry(peer).or_insert_with(|| PeerState::new(now_ms));
@@ -198,8 +199,8 @@ impl FailureDetector {
         !matches!(state, Some(PeerHealth::Down { .. }))
     }
 
-    /// Returns whether the peer is down or has let a probe time out. It may only be slow and still
-    /// count as up, but callers with a choice should prefer another node.
+    /// Returns whether the peer is down or has let a probe time out. A slow peer can be
+    /// unresponsive and still count as up; callers should prefer another node if they can.
     pub fn is_unresponsive(&self, peer: NodeId, now_ms: u64) -> bool {
         match self.peers.get(&peer).map(|entry| entry.state) {
             Some(PeerHealth::Suspect { probe_times_ms }) => {
@@ -225,8 +226,8 @@ impl FailureDetector {
         let tick_gap_ms = now_ms.saturating_sub(self.last_tick_ms.unwrap_or(now_ms));
         self.last_tick_ms = Some(now_ms);
         if tick_gap_ms > LOCAL_PAUSE_THRESHOLD_MS {
-            // This process was paused, and the peers' messages may still be buffered, so do not
-            // count the gap against them.
+            // Exclude this process's own pause from each peer's silence: the peers' messages may
+            // still be buffered.
             for peer in self.peers.values_mut() {
                 peer.last_seen_ms += tick_gap_ms;
                 peer.last_heartbeat_ms = None;
@@ -258,7 +259,7 @@ impl FailureDetector {
     /// Returns the peers to probe now, and assumes that the caller sends the probes. Any response
     /// marks a peer up.
     pub fn due_probes(&mut self, now_ms: u64) -> Vec<NodeId> {
-        let mut due = Vec::new();
+        let mut due_peers = Vec::new();
         for (&node, peer) in &mut self.peers {
             match &mut peer.state {
                 PeerHealth::Suspect { probe_times_ms }
@@ -267,17 +268,17 @@ impl FailureDetector {
                 {
                     let first_ms = probe_times_ms.map_or(now_ms, |(first_ms, _)| first_ms);
                     *probe_times_ms = Some((first_ms, now_ms));
-                    due.push(node);
+                    due_peers.push(node);
                 }
                 PeerHealth::Down { next_probe_ms, backoff_ms } if *next_probe_ms <= now_ms => {
                     *next_probe_ms = now_ms + *backoff_ms;
                     *backoff_ms = (*backoff_ms * 2).min(MAX_PROBE_BACKOFF_MS);
-                    due.push(node);
+                    due_peers.push(node);
                 }
                 _ => {}
             }
         }
-        due
+        due_peers
     }
 
     /// Returns the liveness events since the last call, in order.
@@ -307,7 +308,7 @@ impl FailureDetector {
             LivenessEvent::CameUp(node) | LivenessEvent::WentDown(node) => node,
         };
         let node = node_of(&event);
-        self.events.retain(|earlier| node_of(earlier) != node);
+        self.events.retain(|queued_event| node_of(queued_event) != node);
         self.events.push(event);
     }
 }
@@ -415,11 +416,13 @@ mod tests {
         detector.on_failure(PEER, 1_000);
         detector.due_probes(1_000);
         detector.on_failure(PEER, 1_000);
-        let probes: Vec<u64> = (1_000..8_000)
+        let probe_times_ms: Vec<u64> = (1_000..8_000)
             .step_by(10)
             .filter(|&now_ms| !detector.due_probes(now_ms).is_empty())
             .collect();
-        assert_eq!(probes[..5], [1_000, 1_100, 1_300, 1_700, 2_500]);
-        assert!(probes[4..].windows(2).all(|pair| pair[1] - pair[0] == MAX_PROBE_BACKOFF_MS));
+        assert_eq!(probe_times_ms[..5], [1_000, 1_100, 1_300, 1_700, 2_500]);
+        assert!(
+            probe_times_ms[4..].windows(2).all(|pair| pair[1] - pair[0] == MAX_PROBE_BACKOFF_MS)
+        );
     }
 }

@@ -66,8 +66,8 @@ pub struct Layout {
     replicas: u32,
     /// The nodes that hold at least one replica, sorted by id.
     nodes: Vec<NodeId>,
-    /// Each partition's replicas in preference order, as indexes into `nodes`. All partitions have
-    /// the same number, stored consecutively.
+    /// Each partition's replicas in preference order, as indexes into `nodes`. The lists have equal
+    /// length and are concatenated in partition order.
     holders: Vec<u16>,
 }
 
@@ -119,11 +119,13 @@ impl Layout {
 
         // Omit nodes that got no replica, because their weight is tiny or there are more nodes than
         // replicas.
-        let mut used = vec![false; plan.nodes.len()];
-        holders.iter().for_each(|&holder| used[holder as usize] = true);
+        let mut holds_replica = vec![false; plan.nodes.len()];
+        holders.iter().for_each(|&holder| holds_replica[holder as usize] = true);
         let mut index_map = vec![0; plan.nodes.len()];
         next.nodes.clear();
-        for (index, &node) in plan.nodes.iter().enumerate().filter(|(index, _)| used[*index]) {
+        for (index, &node) in
+            plan.nodes.iter().enumerate().filter(|(index, _)| holds_replica[*index])
+        {
             index_map[index] = next.nodes.len() as u16;
             next.nodes.push(node);
         }
@@ -176,8 +178,8 @@ impl Layout {
         })
     }
 
-    /// Returns a hash of the layout that breaks ties between proposals: the greater (version,
-    /// digest) wins. It uses MD5, like the ring; forging a digest would gain nothing.
+    /// Returns the layout's MD5 hash, which breaks ties between concurrently proposed layouts: the
+    /// greater (version, digest) wins. The hash has no security role.
     pub fn digest(&self) -> u128 {
         let mut hash = Md5::new();
         hash.update(self.version.to_be_bytes());
@@ -214,25 +216,26 @@ impl Layout {
         if !self.nodes.is_sorted_by(|a, b| a < b) {
             return Err(LayoutError::InvalidNodeList);
         }
-        // Each partition must have min(nodes, replicas) holders; fewer would mean a lost replica.
-        // This also holds if no member was eligible, because the layout then keeps its previous
-        // nodes.
+        // Check that each partition has exactly min(nodes, replicas) replicas; fewer would mean a
+        // lost replica.
         let replicas_per_partition = self.holders.len() / self.partitions as usize;
         if replicas_per_partition * self.partitions as usize != self.holders.len()
             || replicas_per_partition != self.nodes.len().min(self.replicas as usize)
         {
             return Err(LayoutError::InvalidHolders(Partition(0)));
         }
-        let mut used = vec![false; self.nodes.len()];
-        for (number, holders) in self.holders.chunks_exact(replicas_per_partition).enumerate() {
+        let mut holds_replica = vec![false; self.nodes.len()];
+        for (partition_index, holders) in
+            self.holders.chunks_exact(replicas_per_partition).enumerate()
+        {
             for (position, &holder) in holders.iter().enumerate() {
                 if holder as usize >= self.nodes.len() || holders[..position].contains(&holder) {
-                    return Err(LayoutError::InvalidHolders(Partition(number as u32)));
+                    return Err(LayoutError::InvalidHolders(Partition(partition_index as u32)));
                 }
-                used[holder as usize] = true;
+                holds_replica[holder as usize] = true;
             }
         }
-        if used.contains(&false) {
+        if holds_replica.contains(&false) {
             return Err(LayoutError::InvalidNodeList);
         }
         Ok(())
@@ -264,7 +267,11 @@ fn fair_shares(
         return Vec::new();
     };
     let unit = f64::from(1u32 << shares::FRACTION_BITS);
-    plan.nodes.iter().zip(&plan.share).map(|(&node, &share)| (node, share as f64 / unit)).collect()
+    plan.nodes
+        .iter()
+        .zip(&plan.node_shares)
+        .map(|(&node, &share)| (node, share as f64 / unit))
+        .collect()
 }
 
 /// The serialized form of a layout, before validation.
@@ -287,8 +294,9 @@ impl From<Layout> for UnvalidatedLayout {
 impl TryFrom<UnvalidatedLayout> for Layout {
     type Error = LayoutError;
 
-    fn try_from(unchecked: UnvalidatedLayout) -> Result<Layout, LayoutError> {
-        let UnvalidatedLayout { version, partitions, replicas, nodes, holders } = unchecked;
+    fn try_from(unvalidated_layout: UnvalidatedLayout) -> Result<Layout, LayoutError> {
+        let UnvalidatedLayout { version, partitions, replicas, nodes, holders } =
+            unvalidated_layout;
         let layout = Layout { version, partitions, replicas, nodes, holders };
         layout.validate()?;
         Ok(layout)

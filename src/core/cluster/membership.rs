@@ -67,8 +67,8 @@ pub use member::{
 
 /// Maximum number of configured seeds that a node contacts. One response is enough.
 pub const MAX_SEEDS: usize = 32;
-/// Maximum number of distinct faults reported. Later ones are ignored, because remote nodes can
-/// trigger them and each uses memory.
+/// Maximum number of distinct faults reported. Further faults are ignored, so that remote nodes
+/// cannot exhaust memory by triggering faults.
 pub const MAX_REPORTED_FAULTS: usize = 64;
 
 /// The membership state that a node persists across restarts.
@@ -134,12 +134,14 @@ pub enum MembershipEffect {
     Persist {
         revision: u64,
     },
-    /// The newest layout, the read layout or the set of write layouts changed.
+    /// Emitted when any of these changes: the newest partition layout, the layout used for reads,
+    /// or the set of layouts that writes must reach.
     LayoutChanged,
     CatalogChanged,
     MembersChanged,
-    /// Peers have seen later activity from this node than it has on record. Its store must start a
-    /// new incarnation before it allocates another dot.
+    /// Emitted when peers have seen more recent activity from this node than its own disk records.
+    /// The store must start a new incarnation before the next write, so that no version vector
+    /// counter is reused.
     RenewIncarnation,
     /// Log a fault for the operator. Each distinct fault is reported once.
     Fault(MembershipFault),
@@ -166,12 +168,13 @@ pub struct Membership {
     catalog_digest: CatalogDigest,
     detector: FailureDetector,
     clocks: BTreeMap<NodeId, ClockFilter>,
-    /// Each member's previous incarnation and the last heartbeat seen from it.
+    /// For each member that restarted: the previous incarnation number and that incarnation's last
+    /// known heartbeat.
     previous_incarnations: BTreeMap<NodeId, (u64, u64)>,
     gossip: gossip::GossipSchedule,
     placement: placement::ProposalDebouncer,
-    /// Counts the changes that must be persisted. `requested_revision` is its value at the last
-    /// `Persist` effect.
+    /// Counts the membership changes that must be persisted. `requested_revision` holds this
+    /// counter's value at the last `Persist` effect.
     revision: u64,
     requested_revision: u64,
     faults: BTreeSet<MembershipFault>,
@@ -189,12 +192,12 @@ impl Membership {
     pub fn new(
         identity: NodeIdentity,
         timing: GossipTiming,
-        persisted: Option<MembershipRecord>,
+        persisted_record: Option<MembershipRecord>,
         round_seed: u64,
     ) -> Self {
         let node = identity.node;
-        let is_foreign = persisted.as_ref().is_some_and(|record| record.node != node);
-        let record = persisted.filter(|_| !is_foreign);
+        let is_foreign_record = persisted_record.as_ref().is_some_and(|record| record.node != node);
+        let record = persisted_record.filter(|_| !is_foreign_record);
         let incarnation = record.as_ref().map_or(1, |record| record.incarnation + 1);
         let (cluster, entries, layouts, catalog) = match record {
             Some(record) => (record.cluster, record.members, record.layouts, record.catalog),
@@ -207,7 +210,7 @@ impl Membership {
         let history = LayoutHistory::from_persisted(layouts, read_version);
         let seen_version = history.newest().map_or(0, |entry| entry.id.0);
         let me = Member::at_startup(&identity, incarnation, seen_version, previous_entry.as_ref());
-        let removed = me.status == MemberStatus::Removed;
+        let is_removed = me.status == MemberStatus::Removed;
         members.insert(node, me);
         let catalog_digest = CatalogDigest::of(&catalog);
         let mut membership = Membership {
@@ -234,9 +237,9 @@ impl Membership {
             identity_conflicts: 0,
             effects: Vec::new(),
         };
-        if is_foreign {
+        if is_foreign_record {
             membership.set_fatal_fault(MembershipFault::ForeignDataDir);
-        } else if removed {
+        } else if is_removed {
             membership.set_fatal_fault(MembershipFault::Removed);
         }
         membership.advance_layouts();
@@ -278,8 +281,8 @@ impl Membership {
     ) -> Vec<MembershipEffect> {
         if self.may_gossip() {
             match message {
-                GossipMessage::Digest(summary) => self.on_digest(from, *summary, now_ms, now_us),
-                GossipMessage::Delta(news) => self.on_delta(from, *news, now_ms, now_us),
+                GossipMessage::Digest(digest) => self.on_digest(from, *digest, now_ms, now_us),
+                GossipMessage::Delta(delta) => self.on_delta(from, *delta, now_ms, now_us),
             }
             self.advance_layouts();
         }
@@ -299,7 +302,7 @@ impl Membership {
         node != self.identity.node && self.members.get(&node).is_some_and(is_member)
     }
 
-    /// Handles an undeliverable message. `round` is set if it was a gossip digest, and `to` is
+    /// Handles an undeliverable message. `round` is set if the message was a gossip digest. `to` is
     /// meaningless for `SendToAddress`. Do not call this for a full send queue, which is not a peer
     /// failure.
     pub fn on_undelivered(&mut self, to: NodeId, round: Option<u64>, now_ms: u64) {
@@ -349,8 +352,8 @@ impl Membership {
         }
     }
 
-    /// Returns a member's entry as it is persisted. The local entry includes the new read layout,
-    /// which is gossiped only once it is durable.
+    /// Returns the form of a member's entry to persist. This node's own entry includes its latest
+    /// read layout version, which must be durable before being gossiped.
     fn persisted_entry(&self, member: &Member) -> Member {
         let mut entry = member.clone();
         if entry.node == self.identity.node {
@@ -366,8 +369,8 @@ impl Membership {
 
     /// Returns whether this node is first in its own seed list, or the list is empty.
     pub fn is_first_seed(&self) -> bool {
-        let first = self.identity.seeds.first();
-        first.is_none_or(|first| *first == self.identity.address)
+        let first_seed = self.identity.seeds.first();
+        first_seed.is_none_or(|first_seed| *first_seed == self.identity.address)
     }
 
     /// Returns the cluster id, or `None` until this node has joined a cluster or durably
@@ -427,8 +430,8 @@ impl Membership {
     ///
     /// Returns an error that names the members to upgrade first.
     pub fn check_members_support(&self, change: &CatalogChange) -> Result<(), CatalogChangeError> {
-        // Earlier releases are missing some built-in modules, and would store plain values in
-        // tables that use them.
+        // Also check the format version that the table's module needs: earlier releases lack some
+        // built-in modules and would store raw values in such a table.
         let module_requirement = match change {
             CatalogChange::SetTable { definition, .. } => {
                 self.catalog().gated_feature_of(definition)
@@ -545,7 +548,7 @@ impl Membership {
     }
 
     /// Schedules a member list change to be persisted and gossiped promptly.
-    fn members_changed(&mut self) {
+    fn on_members_changed(&mut self) {
         self.revision += 1;
         self.placement.on_members_changed();
         self.history.mark_dirty();
@@ -577,7 +580,7 @@ impl Membership {
     /// Drains the pending effects, deduplicating change notifications, and adds a `Persist` effect
     /// if needed.
     fn take_effects(&mut self) -> Vec<MembershipEffect> {
-        let mut seen = [false; 4];
+        let mut seen_kinds = [false; 4];
         let mut effects = std::mem::take(&mut self.effects);
         effects.retain(|effect| {
             let kind = match effect {
@@ -587,7 +590,7 @@ impl Membership {
                 MembershipEffect::RenewIncarnation => 3,
                 _ => return true,
             };
-            !std::mem::replace(&mut seen[kind], true)
+            !std::mem::replace(&mut seen_kinds[kind], true)
         });
         if self.revision > self.requested_revision {
             self.requested_revision = self.revision;

@@ -22,11 +22,11 @@ use crate::layout::Layout;
 ///
 /// Panics if the partition is out of range.
 pub fn walk(layout: &Layout, partition: Partition) -> impl Iterator<Item = NodeId> + '_ {
-    let mut seen = vec![false; layout.nodes().len()];
-    let clockwise = (partition.0..layout.partitions()).chain(0..partition.0);
-    clockwise
+    let mut seen_nodes = vec![false; layout.nodes().len()];
+    let clockwise_partitions = (partition.0..layout.partitions()).chain(0..partition.0);
+    clockwise_partitions
         .flat_map(|partition| layout.holder_indices(Partition(partition)))
-        .filter(move |&&index| !std::mem::replace(&mut seen[index as usize], true))
+        .filter(move |&&index| !std::mem::replace(&mut seen_nodes[index as usize], true))
         .map(|&index| layout.nodes()[index as usize])
         // Stop once every node has been returned, instead of walking the entire ring.
         .take(layout.nodes().len())
@@ -69,8 +69,8 @@ mod tests {
             assert_eq!(nodes, expected);
             let holders: Vec<NodeId> = layout.holders(partition).collect();
             assert_eq!(nodes[..3], holders);
-            let distinct: BTreeSet<NodeId> = nodes.iter().copied().collect();
-            assert_eq!(distinct.into_iter().collect::<Vec<_>>(), layout.nodes());
+            let distinct_nodes: BTreeSet<NodeId> = nodes.iter().copied().collect();
+            assert_eq!(distinct_nodes.into_iter().collect::<Vec<_>>(), layout.nodes());
         }
     }
 }

@@ -36,32 +36,35 @@ impl Ring {
         let partitions = layout.partitions() as usize;
         let list_len = layout.nodes().len().min(MAX_PREFERENCE_LIST_LEN);
         let mut preference_lists = vec![NodeId(0); partitions * list_len];
-        // Walk the ring only for the last partition. Each earlier list is the partition's replicas
-        // followed by its successor's list without them, which is long enough because no more nodes
-        // are removed than were prepended. Walking per partition could traverse the entire ring
-        // each time if some node holds very few partitions.
-        let last = Partition(layout.partitions() - 1);
+        // Build the preference lists backwards, walking the ring only for the last partition. Every
+        // other list is the partition's replicas followed by the next partition's list, minus
+        // duplicates. Walking for each partition could traverse the entire ring every time if some
+        // node holds very few partitions.
+        let last_partition = Partition(layout.partitions() - 1);
         let slots = &mut preference_lists[(partitions - 1) * list_len..];
-        slots.iter_mut().zip(preference::walk(&layout, last)).for_each(|(slot, node)| *slot = node);
+        slots
+            .iter_mut()
+            .zip(preference::walk(&layout, last_partition))
+            .for_each(|(slot, node)| *slot = node);
         for index in (0..partitions - 1).rev() {
-            let (head, successor) = preference_lists.split_at_mut((index + 1) * list_len);
+            let (head, successor_list) = preference_lists.split_at_mut((index + 1) * list_len);
             let slots = &mut head[index * list_len..];
-            let mut filled = 0;
+            let mut filled_count = 0;
             for node in layout.holders(Partition(index as u32)) {
-                slots[filled] = node;
-                filled += 1;
+                slots[filled_count] = node;
+                filled_count += 1;
             }
-            let replica_count = filled;
-            for &node in &successor[..list_len] {
-                if filled == list_len {
+            let replica_count = filled_count;
+            for &node in &successor_list[..list_len] {
+                if filled_count == list_len {
                     break;
                 }
                 if !slots[..replica_count].contains(&node) {
-                    slots[filled] = node;
-                    filled += 1;
+                    slots[filled_count] = node;
+                    filled_count += 1;
                 }
             }
-            debug_assert_eq!(filled, list_len);
+            debug_assert_eq!(filled_count, list_len);
         }
         Ring { layout, preference_lists: preference_lists.into(), list_len }
     }
@@ -105,11 +108,12 @@ mod tests {
 
     #[test]
     fn cached_lists_match_ring_walk() {
-        for nodes in [1, 2, 3, 5, 16, 17, 40] {
-            let members: Vec<PlacementCandidate> = (0..nodes)
+        for node_count in [1, 2, 3, 5, 16, 17, 40] {
+            let members: Vec<PlacementCandidate> = (0..node_count)
                 .map(|number| PlacementCandidate {
                     node: NodeId::from_name(&format!("n{number}")),
-                    // One node has such a low weight that it is near the front of only a few lists.
+                    // Give one node a weight so low that it appears near the front of only a few
+                    // preference lists.
                     weight_milli: if number == 0 { 10 } else { 1000 },
                     zone: Arc::from(format!("z{}", number % 3)),
                 })
@@ -118,8 +122,8 @@ mod tests {
             let ring = Ring::new(Arc::new(layout.clone()));
             for partition in (0..128).map(Partition) {
                 let full_list: Vec<NodeId> = preference::walk(&layout, partition).collect();
-                let head = full_list.len().min(MAX_PREFERENCE_LIST_LEN);
-                assert_eq!(ring.preference(partition), &full_list[..head]);
+                let cached_len = full_list.len().min(MAX_PREFERENCE_LIST_LEN);
+                assert_eq!(ring.preference(partition), &full_list[..cached_len]);
                 assert_eq!(ring.primaries(partition, 3), &full_list[..full_list.len().min(3)]);
             }
         }

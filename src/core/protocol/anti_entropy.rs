@@ -51,18 +51,19 @@ pub const SESSION_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Time after which a missing response fails the session.
 pub const RESPONSE_TIMEOUT_MS: u64 = 10_000;
 
-/// A peer and the Merkle tree (partition and replication factor) to sync with it.
+/// A peer, and the Merkle tree (identified by partition and replication factor) to sync with that
+/// peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SyncTarget {
     pub peer: NodeId,
     pub partition: Partition,
-    pub class: ReplicationFactor,
+    pub replication_factor: ReplicationFactor,
 }
 
 impl SyncTarget {
     /// Creates the target for syncing one Merkle tree with `peer`.
-    pub fn new(peer: NodeId, partition: Partition, class: ReplicationFactor) -> Self {
-        SyncTarget { peer, partition, class }
+    pub fn new(peer: NodeId, partition: Partition, replication_factor: ReplicationFactor) -> Self {
+        SyncTarget { peer, partition, replication_factor }
     }
 }
 
@@ -86,11 +87,11 @@ pub struct PartitionLogPositions {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RootComparison {
     Same,
-    /// The roots differ. The receiver's tree has this many items.
+    /// The Merkle roots differ. `items` is the item count of the responder's tree.
     Differs {
         items: u64,
     },
-    /// The receiver has not built its tree yet.
+    /// The responder has not built its Merkle tree yet.
     Unknown,
 }
 
@@ -109,16 +110,16 @@ pub enum AntiEntropyRequest {
         )]
         log_positions: Option<PartitionLogPositions>,
     },
-    /// Sent by a session for each level that it descends. `nodes` has the index and child hashes of
-    /// each differing tree node.
+    /// Sent by an anti-entropy session for each Merkle tree level that the session descends.
+    /// `nodes` has the index and child hashes of each differing tree node.
     CompareBranches {
         partition: Partition,
         class: ReplicationFactor,
         level: u32,
         nodes: Vec<(u32, Vec<MerkleHash>)>,
     },
-    /// Sent by a session that has reached the buckets. `leaves` lists all of the sender's items in
-    /// them, for the receiver to diff against its own.
+    /// Sent by an anti-entropy session that has reached the Merkle leaf buckets. `leaves` lists the
+    /// sender's items in `buckets`, for the receiver to compare with its own items.
     CompareLeaves {
         partition: Partition,
         class: ReplicationFactor,
@@ -185,7 +186,7 @@ pub enum AntiEntropyResponse {
     /// The response to `PullRows`.
     PulledRows {
         rows: Vec<(ItemKey, SiblingSet)>,
-        /// The key after which to continue; `None` if these are the last rows.
+        /// The item key after which the next request continues; `None` if these are the last rows.
         next: Option<ItemKey>,
     },
     /// Acknowledges that the pushed rows are durable.
@@ -194,7 +195,8 @@ pub enum AntiEntropyResponse {
     MissingItems(Vec<u32>),
     /// The response to `RequestGcVote` or `ConfirmExpired`.
     Vote {
-        /// Whether the responder has nothing that could resurrect the items.
+        /// Whether the responder has nothing, such as an in-flight write, that could resurrect the
+        /// deleted items.
         is_safe_to_purge: bool,
         /// If the responder is a primary, indexes of the items whose state hash matches.
         matching_indexes: Vec<u32>,
@@ -206,7 +208,7 @@ pub enum AntiEntropyResponse {
         /// Number of the table's items that were scanned.
         scanned: u64,
         rows: Vec<(ItemKey, SiblingSet)>,
-        /// The key after which to continue; `None` if these are the last rows.
+        /// The item key after which the next request continues; `None` if these are the last rows.
         next: Option<ItemKey>,
     },
     /// Sent instead of [`AntiEntropyResponse::RootComparisons`] when both nodes have a change log.
@@ -224,7 +226,8 @@ pub(super) enum AntiEntropyCaller {
     Roots,
     /// An anti-entropy session.
     Session(SessionId),
-    /// A step in handing off misplaced rows.
+    /// The handoff of rows that belong on other nodes. Holds the id of the handoff step that sent
+    /// the request.
     MisplacedHandoff(u64),
     /// A tombstone GC voting round.
     TombstoneGc(u64),
@@ -273,11 +276,11 @@ impl PeerRpc for AntiEntropyRequest {
     }
 
     fn handle(self, machine: &mut Machine, sender: (NodeId, MessageId)) {
-        let (items, anti_entropy) = (&machine.coordinator, &machine.anti_entropy);
+        let (coordinator, anti_entropy) = (&machine.coordinator, &machine.anti_entropy);
         let (ingest, handoff) = (&machine.ingest, &machine.misplaced_handoff);
         let has_pending_work = |partition: Partition, cutoff_ms: Option<u64>| {
             let has_older_work = |cutoff_ms: u64| {
-                items.has_request_started_by(partition, cutoff_ms)
+                coordinator.has_request_started_by(partition, cutoff_ms)
                     || anti_entropy.has_session_started_by(partition, cutoff_ms)
                     || ingest.has_rows_received_by(partition, cutoff_ms)
             };
@@ -357,19 +360,19 @@ pub fn estimate_row_bytes(key: &ItemKey, set: &SiblingSet) -> u64 {
 pub fn differing_children(
     trees: &MerkleTrees,
     partition: Partition,
-    class: ReplicationFactor,
+    replication_factor: ReplicationFactor,
     level: u32,
     nodes: &[(u32, Vec<MerkleHash>)],
 ) -> Option<Vec<u32>> {
-    let mut differing = Vec::new();
+    let mut differing_indexes = Vec::new();
     for (index, remote) in nodes.iter().take(MAX_BRANCHES_PER_MESSAGE) {
-        let local = trees.children(partition, class, level, *index)?;
-        let first = index * kinfold_causality::merkle::FANOUT;
-        let pairs = local.iter().zip(remote).zip(first..);
-        differing
+        let local = trees.children(partition, replication_factor, level, *index)?;
+        let first_child_index = index * kinfold_causality::merkle::FANOUT;
+        let pairs = local.iter().zip(remote).zip(first_child_index..);
+        differing_indexes
             .extend(pairs.filter(|((local, remote), _)| local != remote).map(|(_, child)| child));
     }
-    Some(differing)
+    Some(differing_indexes)
 }
 
 /// Pairs the local and remote change log positions for each tree whose roots matched.
@@ -381,14 +384,15 @@ pub fn sync_points(
 ) -> Vec<LogSyncPoint> {
     let sequences = local.sequences.iter().zip(&remote.sequences);
     let trees = roots.zip(comparisons).zip(sequences);
-    let same = trees.filter(|((_, comparison), _)| **comparison == RootComparison::Same);
-    same.map(|(((partition, class), _), (local, remote))| LogSyncPoint {
-        partition,
-        class,
-        peer_sequence: *remote,
-        local_sequence: *local,
-    })
-    .collect()
+    let matching_trees = trees.filter(|((_, comparison), _)| **comparison == RootComparison::Same);
+    matching_trees
+        .map(|(((partition, replication_factor), _), (local, remote))| LogSyncPoint {
+            partition,
+            class: replication_factor,
+            peer_sequence: *remote,
+            local_sequence: *local,
+        })
+        .collect()
 }
 
 /// Diffs two lists of leaves that are sorted by key. Returns the indexes of the remote leaves to

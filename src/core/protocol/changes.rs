@@ -59,8 +59,8 @@ pub struct ChangeLogPosition {
 impl ChangeLogPosition {
     /// Returns the last sequence number read from the partition's store file.
     pub fn sequence_for(&self, partition: Partition) -> u64 {
-        let files = self.sequences.len().max(1);
-        let sequence = self.sequences.get(partition.0 as usize % files);
+        let file_count = self.sequences.len().max(1);
+        let sequence = self.sequences.get(partition.0 as usize % file_count);
         sequence.copied().unwrap_or_default()
     }
 }
@@ -68,11 +68,11 @@ impl ChangeLogPosition {
 /// The point from which a primary reads its change log.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum ChangeLogStart {
-    /// Only changes made after the request.
+    /// Start at the end of the log, returning only changes made after the request.
     Now,
-    /// The oldest retained change.
+    /// Start at the oldest retained change.
     Start,
-    /// After this position, which may refer to another node's log.
+    /// Start after this log position, which may refer to another node's change log.
     After(ChangeLogPosition),
 }
 
@@ -127,8 +127,8 @@ pub struct ChangeLogRead {
     pub table: TableId,
     pub partitions: PartitionSet,
     pub start: ChangeLogStart,
-    /// When the consumer subscribed, in microseconds since the Unix epoch. It must receive all
-    /// later writes, so any log created before this time is complete for it.
+    /// When the consumer subscribed, in microseconds since the Unix epoch. The consumer needs only
+    /// later writes, so any change log created before this time is complete enough.
     pub subscribed_at_us: u64,
     /// Whether the consumer has already seen all tombstones that may have been purged. If not, a
     /// log that was populated by a transfer may be missing deletes.
@@ -169,7 +169,8 @@ pub enum ChangeLogRequest {
 /// Identifies the consumers that wait for the response to a change log request.
 #[derive(Clone, Debug)]
 pub(super) enum ChangeLogCaller {
-    /// The consumers that share the fetch with this id.
+    /// The change feed consumers that wait for one shared read of a change log. Holds the id of
+    /// that read.
     Consumers(u64),
     /// The consumers that long-poll this table.
     Poll(TableId),
@@ -197,7 +198,7 @@ impl PeerRpc for ChangeLogRequest {
                 machine.peer_requests.on_changes_request(io!(machine), sender, request);
             }
             ChangeLogRequest::Poll(table) => {
-                machine.change_log.on_peek(io!(machine), sender, table)
+                machine.change_log.on_poll(io!(machine), sender, table)
             }
         }
     }
@@ -272,7 +273,8 @@ pub struct CursorSource {
 pub struct CatchUpPoint {
     /// Cluster time, in microseconds since the Unix epoch.
     pub at_us: u64,
-    /// The version of the layout that reads used at that time.
+    /// The version of the layout (partition assignment) that reads used when the consumer was last
+    /// caught up.
     pub layout_version: u64,
 }
 
@@ -294,9 +296,9 @@ impl CatchUpPoint {
 /// The point from which a consumer reads the change feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ChangeFeedStart {
-    /// Only changes made after the request.
+    /// Start at the end of the feed, returning only changes made after the request.
     Now,
-    /// The oldest retained change.
+    /// Start at the oldest retained change.
     Start,
     After(ChangeFeedCursor),
 }
@@ -330,9 +332,9 @@ impl ChangeFeedCursor {
         let listed_partitions = listed_partitions.flat_map(|source| source.partitions.iter());
         let are_valid =
             self.sources.iter().all(|source| source.partitions.is_valid_for(partitions));
-        let mut visited = BTreeSet::new();
-        are_valid && { listed_partitions }.all(|partition| visited.insert(partition)) && {
-            visited.len() == partitions as usize
+        let mut seen_partitions = BTreeSet::new();
+        are_valid && { listed_partitions }.all(|partition| seen_partitions.insert(partition)) && {
+            seen_partitions.len() == partitions as usize
         }
     }
 }

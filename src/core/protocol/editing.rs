@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::Rejection;
 
-/// A client's edit of a CRDT, based on a version that it has read.
+/// A client's edit of a CRDT document, relative to the document state that the client last read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DocumentEdit {
     pub body: Bytes,
@@ -25,7 +25,8 @@ pub struct DocumentEdit {
     pub is_full_document: bool,
     /// The causal context of the version that the client edited.
     pub client_context: Context,
-    /// Whether to respond with only a context, because the client continues from its local copy.
+    /// Whether to respond with only a causal context and no document, because the client keeps
+    /// editing its local copy.
     pub minimal_response: bool,
 }
 
@@ -37,7 +38,7 @@ pub struct DotRange {
     pub last: u64,
 }
 
-/// The metadata that a module needs to reconstruct an edit's base version.
+/// The metadata that a WASM module needs to reconstruct the document state that the client edited.
 #[derive(Clone, PartialEq, Eq, Debug, Hash)]
 pub struct EditBase {
     pub is_full_document: bool,
@@ -59,13 +60,15 @@ impl DocumentEdit {
     /// rejected if the item is missing a write that the client saw.
     pub(crate) fn resolve_base(
         &self,
-        item: &Context,
+        item_context: &Context,
         max_actors: usize,
     ) -> Result<EditBase, Rejection> {
-        let oldest = node_entries(item).min_by_key(|(_, seen)| seen.newest_us);
-        let oldest = oldest.filter(|_| node_entries(item).count() >= max_actors);
-        if oldest.is_some_and(|(actor, seen)| {
-            self.client_context.max_counter(actor) < seen.max_counter()
+        let oldest_entry =
+            node_entries(item_context).min_by_key(|(_, counters)| counters.newest_us);
+        let oldest_entry =
+            oldest_entry.filter(|_| node_entries(item_context).count() >= max_actors);
+        if oldest_entry.is_some_and(|(actor, counters)| {
+            self.client_context.max_counter(actor) < counters.max_counter()
         }) {
             return Err(Rejection::BadOperation(
                 "the Kinfold-Context is missing, or older than the item's retained causal \
@@ -73,9 +76,10 @@ impl DocumentEdit {
                     .to_owned(),
             ));
         }
-        let is_missing = |(actor, seen): (Actor, &ActorCounters)| {
-            let is_truncated = oldest.is_some_and(|(_, entry)| seen.newest_us <= entry.newest_us);
-            item.max_counter(actor) < seen.max_counter() && !is_truncated
+        let is_missing = |(actor, counters): (Actor, &ActorCounters)| {
+            let is_truncated =
+                oldest_entry.is_some_and(|(_, entry)| counters.newest_us <= entry.newest_us);
+            item_context.max_counter(actor) < counters.max_counter() && !is_truncated
         };
         if node_entries(&self.client_context).any(is_missing) {
             return Err(Rejection::NotReady(
@@ -84,8 +88,8 @@ impl DocumentEdit {
                     .to_owned(),
             ));
         }
-        let unseen_writes =
-            node_entries(item).flat_map(|(actor, seen)| self.unseen_writes(actor, seen));
+        let unseen_writes = node_entries(item_context)
+            .flat_map(|(actor, counters)| self.unseen_writes(actor, counters));
         Ok(EditBase {
             is_full_document: self.is_full_document,
             unseen_writes: unseen_writes.collect(),
@@ -93,22 +97,26 @@ impl DocumentEdit {
     }
 
     /// Returns the ranges of one actor's writes that the client has not seen.
-    fn unseen_writes(&self, actor: Actor, item: &ActorCounters) -> Vec<DotRange> {
+    fn unseen_writes(&self, actor: Actor, item_counters: &ActorCounters) -> Vec<DotRange> {
         let client_entry = node_entries(&self.client_context).find(|(other, _)| *other == actor);
         let (contiguous, dot_cloud) = client_entry
             .map_or((0, &[][..]), |(_, entry)| (entry.contiguous, &entry.dot_cloud[..]));
-        // If the actor was once truncated from the context, only its later writes are known.
-        let first_known = match item.contiguous {
-            0 => item.dot_cloud.first().copied().unwrap_or(1),
+        // Start at the actor's lowest recorded counter: context truncation may have dropped the
+        // actor's earlier writes.
+        let first_known_counter = match item_counters.contiguous {
+            0 => item_counters.dot_cloud.first().copied().unwrap_or(1),
             _ => 1,
         };
-        let (mut ranges, mut first) = (Vec::new(), first_known.max(contiguous.saturating_add(1)));
-        for seen in dot_cloud.iter().copied().chain([item.max_counter().saturating_add(1)]) {
-            if first < seen {
-                let last = seen - 1;
+        let (mut ranges, mut first) =
+            (Vec::new(), first_known_counter.max(contiguous.saturating_add(1)));
+        for seen_counter in
+            dot_cloud.iter().copied().chain([item_counters.max_counter().saturating_add(1)])
+        {
+            if first < seen_counter {
+                let last = seen_counter - 1;
                 ranges.push(DotRange { actor, first, last });
             }
-            first = first.max(seen.saturating_add(1));
+            first = first.max(seen_counter.saturating_add(1));
         }
         ranges
     }
@@ -121,19 +129,20 @@ impl DocumentEdit {
         context
     }
 
-    /// Returns the client's context for a deduplicated retry. The original dot can be recovered
-    /// only while it is its actor's latest write; otherwise the context is empty and the client
-    /// must read again.
+    /// Returns the causal context for the response to a retried edit that was already applied. If
+    /// the node that applied the edit has written the item since, the edit's dot is unknown: the
+    /// result is then empty, and the client must read again.
     pub(crate) fn context_after_retry(
         &self,
         idempotency: IdempotencyRecord,
-        item: &Context,
+        item_context: &Context,
     ) -> Context {
-        let written_at_us = item.last_write_us(idempotency.dot().actor);
-        let mut writers = node_entries(item).filter(|(_, seen)| seen.newest_us == written_at_us);
+        let written_at_us = item_context.last_write_us(idempotency.dot().actor);
+        let mut writers =
+            node_entries(item_context).filter(|(_, counters)| counters.newest_us == written_at_us);
         match (writers.next(), writers.next()) {
-            (Some((actor, seen)), None) => {
-                let counter = seen.max_counter();
+            (Some((actor, counters)), None) => {
+                let counter = counters.max_counter();
                 self.context_after((Dot { actor, counter }, written_at_us))
             }
             _ => Context::new(),
@@ -165,64 +174,73 @@ mod tests {
         context
     }
 
-    fn edit(client: &[(u64, &[u64])]) -> DocumentEdit {
+    fn edit(seen_writes: &[(u64, &[u64])]) -> DocumentEdit {
         DocumentEdit {
             body: Bytes::new(),
             is_full_document: true,
-            client_context: context(client),
+            client_context: context(seen_writes),
             minimal_response: true,
         }
     }
 
     fn unseen_writes(
         edit: &DocumentEdit,
-        item: &Context,
+        item_context: &Context,
         max_actors: usize,
     ) -> Vec<(u64, u64, u64)> {
-        let ranges =
-            edit.resolve_base(item, max_actors).expect("the edit is accepted").unseen_writes;
+        let ranges = edit
+            .resolve_base(item_context, max_actors)
+            .expect("the edit is accepted")
+            .unseen_writes;
         let to_tuple = |range: DotRange| (range.actor.node.0, range.first, range.last);
         ranges.into_iter().map(to_tuple).collect()
     }
 
     #[test]
     fn edit_base_lists_writes_unseen_by_client() {
-        let item = context(&[(1, &[1, 2, 3, 4, 5, 6, 7]), (2, &[1, 2])]);
-        let client = edit(&[(1, &[1, 2, 5, 6])]);
-        assert_eq!(unseen_writes(&client, &item, 20), [(1, 3, 4), (1, 7, 7), (2, 1, 2)]);
-        assert_eq!(unseen_writes(&edit(&[]), &item, 20), [(1, 1, 7), (2, 1, 2)]);
-        let client = edit(&[(1, &[1, 2, 3, 4, 5, 6, 7]), (2, &[1, 2])]);
-        assert_eq!(unseen_writes(&client, &item, 20), []);
+        let item_context = context(&[(1, &[1, 2, 3, 4, 5, 6, 7]), (2, &[1, 2])]);
+        let client_edit = edit(&[(1, &[1, 2, 5, 6])]);
+        assert_eq!(
+            unseen_writes(&client_edit, &item_context, 20),
+            [(1, 3, 4), (1, 7, 7), (2, 1, 2)]
+        );
+        assert_eq!(unseen_writes(&edit(&[]), &item_context, 20), [(1, 1, 7), (2, 1, 2)]);
+        let client_edit = edit(&[(1, &[1, 2, 3, 4, 5, 6, 7]), (2, &[1, 2])]);
+        assert_eq!(unseen_writes(&client_edit, &item_context, 20), []);
     }
 
     #[test]
     fn edit_is_not_ready_if_replica_misses_base_version() {
-        let item = context(&[(1, &[1, 2])]);
-        for client in [edit(&[(1, &[1, 2, 3])]), edit(&[(2, &[1])])] {
-            assert!(matches!(client.resolve_base(&item, 20), Err(Rejection::NotReady(_))));
+        let item_context = context(&[(1, &[1, 2])]);
+        for client_edit in [edit(&[(1, &[1, 2, 3])]), edit(&[(2, &[1])])] {
+            assert!(matches!(
+                client_edit.resolve_base(&item_context, 20),
+                Err(Rejection::NotReady(_))
+            ));
         }
     }
 
     #[test]
     fn truncated_writes_count_as_seen_only_for_recent_clients() {
-        // Node 1 is truncated from the context. Node 4 was truncated, and then wrote again.
-        let item = context(&[(2, &[1, 2]), (3, &[1]), (4, &[8, 9])]);
-        let client = edit(&[(1, &[1]), (2, &[1, 2]), (4, &[8])]);
-        assert_eq!(unseen_writes(&client, &item, 3), [(3, 1, 1), (4, 9, 9)]);
-        for client in [edit(&[(1, &[1]), (2, &[1])]), edit(&[])] {
-            let result = client.resolve_base(&item, 3);
+        // Simulate context truncation: node 1's entry was dropped, and node 4's entry was dropped
+        // before node 4 wrote again.
+        let item_context = context(&[(2, &[1, 2]), (3, &[1]), (4, &[8, 9])]);
+        let client_edit = edit(&[(1, &[1]), (2, &[1, 2]), (4, &[8])]);
+        assert_eq!(unseen_writes(&client_edit, &item_context, 3), [(3, 1, 1), (4, 9, 9)]);
+        for client_edit in [edit(&[(1, &[1]), (2, &[1])]), edit(&[])] {
+            let result = client_edit.resolve_base(&item_context, 3);
             assert!(matches!(result, Err(Rejection::BadOperation(_))));
         }
     }
 
     #[test]
     fn retry_returns_original_or_empty_context() {
-        let (idempotency, client) = (IdempotencyRecord::from_hashes(7, 7), edit(&[(1, &[1])]));
-        let mut item = context(&[(1, &[1, 2, 3]), (2, &[1])]);
-        item.add(idempotency.dot(), 103);
+        let (idempotency, client_edit) = (IdempotencyRecord::from_hashes(7, 7), edit(&[(1, &[1])]));
+        let mut item_context = context(&[(1, &[1, 2, 3]), (2, &[1])]);
+        item_context.add(idempotency.dot(), 103);
         let expected = context(&[(1, &[1, 3])]);
-        assert_eq!(client.context_after_retry(idempotency, &item), expected);
-        item.add(dot(1, 4), 300);
-        assert_eq!(client.context_after_retry(idempotency, &item), Context::new());
+        assert_eq!(client_edit.context_after_retry(idempotency, &item_context), expected);
+        item_context.add(dot(1, 4), 300);
+        assert_eq!(client_edit.context_after_retry(idempotency, &item_context), Context::new());
     }
 }

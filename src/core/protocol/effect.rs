@@ -157,7 +157,8 @@ pub enum Effect {
 /// A request for the Merkle bucket hashes of a partition, used by incremental backups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BucketHashRequest {
-    /// Selects the Merkle tree, which also covers other tables with the same replication factor.
+    /// The table whose Merkle tree is read. All tables with the same replication factor share that
+    /// tree.
     pub table: TableId,
     pub partition: Partition,
     /// Number of primaries that must agree on each hash.
@@ -229,7 +230,7 @@ pub struct PageItem {
     pub key: ItemKey,
     /// Timestamp of the item's latest write, in microseconds since the Unix epoch.
     pub written_at_us: u64,
-    pub state: StateHash,
+    pub state_hash: StateHash,
     /// The response that a GET would return. Has no siblings in a hash-only scan.
     pub response: Response,
     /// Whether the item has expired.
@@ -311,22 +312,25 @@ pub enum StoreRequest {
     /// Reads the change log of some partitions of a table, starting after a position.
     ReadChanges {
         params: changes::ChangeLogRead,
-        /// The table's replication factor. Sync points are shared by all tables with the same one.
-        class: ReplicationFactor,
+        /// The table's replication factor, which selects the sync points (log positions at which
+        /// two replicas were equal).
+        replication_factor: ReplicationFactor,
         /// Limit on the total value size. At least one item is returned if there is any.
         max_bytes: usize,
     },
-    /// Records a peer's change log positions at which its replicas equalled the local ones.
+    /// Records the pairs of peer and local change log positions at which both replicas of a
+    /// partition were equal.
     RecordSyncPoints {
         /// The id of the peer's change log.
         peer_log_id: u64,
-        /// The time bucket. The store keeps only the last few sync points per period.
+        /// The index of the time period that these sync points belong to. The store keeps only the
+        /// last few sync points per period.
         period: u64,
         sync_points: Vec<LogSyncPoint>,
     },
-    /// Reads a row to detect a retry. If the idempotency key was used before, the returned context
-    /// includes it, even if it was [evicted](kinfold_causality::evicted_keys). Otherwise `hash_only` returns
-    /// only the state hash.
+    /// Reads a row to detect a retried write. If the idempotency key was used before, the returned
+    /// causal context includes that key, even after [eviction](kinfold_causality::evicted_keys). If
+    /// the key is new and `hash_only` is set, only the state hash is returned.
     ReadForDedup {
         partition: Partition,
         key: ItemKey,
@@ -345,12 +349,13 @@ pub enum StoreRequest {
 pub enum StoreReply {
     /// The row and its stored state hash, or `None` if there is no row.
     Row(Option<(Row, StateHash)>),
-    /// The mutation's outcome and the resulting Merkle leaf change. The latter is `None` if the
-    /// state hash is unchanged, even if the last minted dot changed.
+    /// The mutation's outcome and the resulting Merkle leaf change. The leaf change is `None` if
+    /// the row's state hash is unchanged.
     Updated(MutationOutcome, Option<LeafChange>),
     Hints(Vec<Hint>),
     HintCounts(Vec<(NodeId, u64)>),
-    /// A count of hints or store files.
+    /// The number of hints, in reply to `CountPartitionHints`, or of store files with more keys to
+    /// delete, in reply to `ExpireIdempotencyKeys`.
     Count(u64),
     /// Merkle leaves in key order. `done` is true if there are no more.
     Leaves {
@@ -369,7 +374,8 @@ pub enum StoreReply {
     Done,
     /// A row's state hash, or `None` if there is no row.
     StateHash(Option<StateHash>),
-    /// The current change log position. Earlier replies cover all changes up to it.
+    /// The reply to `SetChangeRetention`, with the current change log position. Earlier store
+    /// replies have reported all changes up to that position.
     RetentionApplied(ChangeLogPosition),
     /// A batch of changes, or `None` if the changes after the requested position are not retained.
     Changes(Option<changes::ChangeBatch>),
@@ -399,11 +405,11 @@ pub struct LeafChange {
     pub partition: Partition,
     pub key: ItemKey,
     /// The old state hash; `None` if the row was absent or corrupt.
-    pub before: Option<StateHash>,
+    pub old_hash: Option<StateHash>,
     /// The new state hash; `None` if the row was deleted.
-    pub after: Option<StateHash>,
+    pub new_hash: Option<StateHash>,
     /// Whether a corrupt row was replaced, which invalidates its previous Merkle leaf.
-    pub repaired: bool,
+    pub replaced_corrupt_row: bool,
     /// The change log entry, if the table has a change feed.
     pub log_entry: Option<ChangeLogEntry>,
 }
@@ -425,8 +431,8 @@ impl StoreError {
     /// Returns the error for a row that exists but cannot be decoded.
     pub fn unreadable(key: &ItemKey, error: &RowDecodeError) -> Self {
         let text = format!("{key:?}: {error}");
-        // A row from a newer release is intact. Reporting it as corrupt would let repair overwrite
-        // it.
+        // Report a row from a newer release as an I/O error: the row is intact, and reporting
+        // corruption would let repair overwrite it.
         if error.is_newer_format() { StoreError::Io(text) } else { StoreError::Corrupt(text) }
     }
 }

@@ -24,9 +24,11 @@ enum ReplicaReadStatus {
     },
     /// The replica returned this state hash.
     HashReceived(StateHash),
-    /// The replica returned its full state, which has this hash and has been joined.
+    /// The replica returned its full state, which has this hash and has been merged into the read
+    /// result.
     StateMerged(StateHash),
-    /// The replica's hash matched no joined state, so its full state was requested.
+    /// The replica's hash matched none of the full states received so far, so the replica's full
+    /// state was requested.
     FullStateRequested(StateHash),
     /// The node is a fallback that does not have the item.
     EmptyFallback,
@@ -60,9 +62,9 @@ pub struct QuorumRead {
     replicas: Vec<Replica>,
     r: usize,
     n: usize,
-    joined: SiblingSet,
-    /// Cached hash of `joined`, since hashing costs more than joining equal states. Undefined while
-    /// `joined` is empty.
+    joined_state: SiblingSet,
+    /// Cached hash of `joined_state`, since hashing costs more than joining equal states. Undefined
+    /// while `joined_state` is empty.
     joined_hash: StateHash,
     has_responded: bool,
     finished: bool,
@@ -75,11 +77,12 @@ impl QuorumRead {
         preference: &[NodeId],
         n: usize,
         r: usize,
-        strict: bool,
+        strict_quorum: bool,
         me: NodeId,
         is_up: impl Fn(NodeId) -> bool,
     ) -> (Self, Vec<GetAction>) {
-        let candidate_count = if strict { n.min(preference.len()) } else { preference.len() };
+        let candidate_count =
+            if strict_quorum { n.min(preference.len()) } else { preference.len() };
         let mut replicas: Vec<Replica> = preference[..candidate_count]
             .iter()
             .enumerate()
@@ -95,29 +98,31 @@ impl QuorumRead {
             // Try nodes that seem down last, but do try them: the failure detector may be stale.
             replicas.sort_by_key(|replica| !replica.is_up);
         }
-        let mut get = QuorumRead {
+        let mut quorum_read = QuorumRead {
             replicas,
             r,
             n,
-            joined: SiblingSet::new(),
+            joined_state: SiblingSet::new(),
             joined_hash: StateHash([0; 16]),
             has_responded: false,
             finished: false,
         };
-        let initial_count = get.n.min(live_count.max(get.r)).min(get.replicas.len());
-        let full_read_index = get.replicas[..initial_count]
+        let initial_count =
+            quorum_read.n.min(live_count.max(quorum_read.r)).min(quorum_read.replicas.len());
+        let full_read_index = quorum_read.replicas[..initial_count]
             .iter()
             .position(|replica| replica.node == me)
             .unwrap_or(0);
         let mut actions = Vec::with_capacity(initial_count);
         for index in 0..initial_count {
-            get.read_replica(index, index != full_read_index, &mut actions);
+            quorum_read.read_replica(index, index != full_read_index, &mut actions);
         }
-        // With fewer than R candidates, the read may already have failed.
+        // Check right away whether the read has failed, since there are fewer than R candidate
+        // nodes.
         if initial_count < r {
-            get.advance(&mut actions);
+            quorum_read.advance(&mut actions);
         }
-        (get, actions)
+        (quorum_read, actions)
     }
 
     fn read_replica(&mut self, index: usize, hash_only: bool, actions: &mut Vec<GetAction>) {
@@ -185,11 +190,11 @@ impl QuorumRead {
             }
             (ReadResponse::State(set), _) => {
                 replica.status = ReplicaReadStatus::StateMerged(hash);
-                if self.joined.is_empty() {
-                    self.joined = set;
+                if self.joined_state.is_empty() {
+                    self.joined_state = set;
                     self.joined_hash = hash;
-                } else if hash != self.joined_hash && self.joined.sync(&set) {
-                    self.joined_hash = self.joined.hash();
+                } else if hash != self.joined_hash && self.joined_state.sync(&set) {
+                    self.joined_hash = self.joined_state.hash();
                 }
             }
             (ReadResponse::Hash { .. }, _) => {
@@ -233,7 +238,7 @@ impl QuorumRead {
         {
             self.read_replica(index, false, &mut actions);
         }
-        if let Some(index) = self.next_unqueried() {
+        if let Some(index) = self.next_unqueried_index() {
             self.read_replica(index, false, &mut actions);
         }
         actions
@@ -259,16 +264,17 @@ impl QuorumRead {
         actions
     }
 
-    fn next_unqueried(&self) -> Option<usize> {
+    fn next_unqueried_index(&self) -> Option<usize> {
         self.replicas.iter().position(|replica| replica.status == ReplicaReadStatus::NotRequested)
     }
 
-    /// Returns whether a state with this hash has been joined.
+    /// Returns whether a full replica state with this hash has been merged into the read result.
     fn has_joined(&self, hash: StateHash) -> bool {
         self.replicas.iter().any(|replica| replica.status == ReplicaReadStatus::StateMerged(hash))
     }
 
-    /// Returns the number of replicas whose state is included in the join.
+    /// Returns the number of replicas that count towards R, because the read result includes their
+    /// state.
     fn quorum_count(&self) -> usize {
         let counts_for_quorum = |replica: &&Replica| match replica.status {
             ReplicaReadStatus::StateMerged(_) => true,
@@ -280,7 +286,7 @@ impl QuorumRead {
         self.replicas.iter().filter(counts_for_quorum).count()
     }
 
-    fn outstanding(&self) -> usize {
+    fn in_flight_count(&self) -> usize {
         let is_in_flight = |replica: &&Replica| {
             matches!(
                 replica.status,
@@ -290,9 +296,9 @@ impl QuorumRead {
         self.replicas.iter().filter(is_in_flight).count()
     }
 
-    /// Returns the number of replicas whose hash matches no joined state yet. Hashes often arrive
-    /// before the full state; once it arrives, each of these replicas either counts or is read in
-    /// full.
+    /// Returns the number of replicas whose hash matches no full state received so far. Once a full
+    /// state arrives, each of these replicas either counts towards R or is asked for its own full
+    /// state.
     fn unmatched_hash_count(&self) -> usize {
         let is_unmatched = |replica: &&Replica| match replica.status {
             ReplicaReadStatus::HashReceived(hash) => {
@@ -307,7 +313,7 @@ impl QuorumRead {
         if self.finished {
             return;
         }
-        let joined_any = self
+        let has_full_state = self
             .replicas
             .iter()
             .any(|replica| matches!(replica.status, ReplicaReadStatus::StateMerged(_)));
@@ -320,13 +326,13 @@ impl QuorumRead {
         });
         // On a digest mismatch, fetch that replica's full state. If there is no full state yet,
         // fetch just one.
-        if joined_any || !is_state_in_flight {
+        if has_full_state || !is_state_in_flight {
             for index in 0..self.replicas.len() {
                 if let ReplicaReadStatus::HashReceived(hash) = self.replicas[index].status
                     && !self.has_joined(hash)
                 {
                     self.read_replica(index, false, actions);
-                    if !joined_any {
+                    if !has_full_state {
                         break;
                     }
                 }
@@ -335,28 +341,31 @@ impl QuorumRead {
         if !self.has_responded {
             if self.quorum_count() >= self.r {
                 self.has_responded = true;
-                let hash = if self.joined.is_empty() { StateHash::EMPTY } else { self.joined_hash };
-                let set = self.joined.clone();
+                let hash =
+                    if self.joined_state.is_empty() { StateHash::EMPTY } else { self.joined_hash };
+                let set = self.joined_state.clone();
                 actions.push(GetAction::Respond { set, hash });
             } else {
                 self.query_more_replicas(actions);
             }
         }
-        if self.outstanding() == 0 {
+        if self.in_flight_count() == 0 {
             self.finish(actions);
         }
     }
 
-    /// Queries more nodes until R is attainable. Fails the read if none are left or in flight.
+    /// Queries more nodes until the read quorum R is attainable. Fails the read if no node is left
+    /// to query and no request is in flight.
     fn query_more_replicas(&mut self, actions: &mut Vec<GetAction>) {
         loop {
-            if self.quorum_count() + self.outstanding() + self.unmatched_hash_count() >= self.r {
+            if self.quorum_count() + self.in_flight_count() + self.unmatched_hash_count() >= self.r
+            {
                 return;
             }
-            let Some(index) = self.next_unqueried() else { break };
+            let Some(index) = self.next_unqueried_index() else { break };
             self.read_replica(index, false, actions);
         }
-        if self.outstanding() == 0 {
+        if self.in_flight_count() == 0 {
             self.has_responded = true;
             actions.push(GetAction::QuorumUnmet { responses: self.quorum_count() as u32 });
         }
@@ -367,19 +376,20 @@ impl QuorumRead {
             return;
         }
         self.finished = true;
-        if self.joined.is_empty() {
+        if self.joined_state.is_empty() {
             return;
         }
-        let joined = self.joined_hash;
+        let joined_hash = self.joined_hash;
         for replica in self.replicas.iter().filter(|replica| replica.is_primary) {
-            let differs = match replica.status {
+            let is_stale = match replica.status {
                 ReplicaReadStatus::StateMerged(hash) | ReplicaReadStatus::HashReceived(hash) => {
-                    hash != joined
+                    hash != joined_hash
                 }
                 _ => false,
             };
-            if differs {
-                actions.push(GetAction::Repair { node: replica.node, set: self.joined.clone() });
+            if is_stale {
+                actions
+                    .push(GetAction::Repair { node: replica.node, set: self.joined_state.clone() });
             }
         }
     }
@@ -409,11 +419,11 @@ mod tests {
         set
     }
 
-    fn hash(set: &SiblingSet) -> ReadResponse {
+    fn hash_response(set: &SiblingSet) -> ReadResponse {
         ReadResponse::Hash { hash: set.hash(), is_empty: set.is_empty() }
     }
 
-    fn respond(set: &SiblingSet) -> GetAction {
+    fn respond_action(set: &SiblingSet) -> GetAction {
         GetAction::Respond { set: set.clone(), hash: set.hash() }
     }
 
@@ -423,116 +433,134 @@ mod tests {
 
     /// Starts a read coordinated by node 1, the first of three primaries.
     fn start_read(
-        nodes: u64,
+        node_count: u64,
         r: usize,
-        strict: bool,
-        down: &[u64],
+        strict_quorum: bool,
+        down_nodes: &[u64],
     ) -> (QuorumRead, Vec<GetAction>) {
-        let preference: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
-        QuorumRead::new(&preference, 3, r, strict, NodeId(1), |node| !down.contains(&node.0))
+        let preference: Vec<NodeId> = (1..=node_count).map(NodeId).collect();
+        QuorumRead::new(&preference, 3, r, strict_quorum, NodeId(1), |node| {
+            !down_nodes.contains(&node.0)
+        })
     }
 
     #[test]
     fn matching_hashes_meet_quorum_without_read_repair() {
         let set = state(&[1]);
-        let (mut get, actions) = start_read(3, 2, false, &[]);
+        let (mut quorum_read, actions) = start_read(3, 2, false, &[]);
         assert_eq!(actions, [read_replica(1, false), read_replica(2, true), read_replica(3, true)]);
-        assert_eq!(get.on_response(NodeId(2), hash(&set)), []);
-        assert_eq!(get.on_response(NodeId(1), ReadResponse::State(set.clone())), [respond(&set)]);
-        assert_eq!(get.on_response(NodeId(3), hash(&set)), []);
-        assert!(get.is_finished());
+        assert_eq!(quorum_read.on_response(NodeId(2), hash_response(&set)), []);
+        assert_eq!(
+            quorum_read.on_response(NodeId(1), ReadResponse::State(set.clone())),
+            [respond_action(&set)]
+        );
+        assert_eq!(quorum_read.on_response(NodeId(3), hash_response(&set)), []);
+        assert!(quorum_read.is_finished());
     }
 
     #[test]
     fn mismatched_hash_counts_only_after_full_read() {
         let (old, new) = (state(&[1]), state(&[1, 2]));
-        let (mut get, _) = start_read(3, 2, false, &[]);
-        assert_eq!(get.on_response(NodeId(1), ReadResponse::State(old.clone())), []);
-        assert_eq!(get.on_response(NodeId(2), hash(&new)), [read_replica(2, false)]);
-        assert_eq!(get.on_response(NodeId(2), ReadResponse::State(new.clone())), [respond(&new)]);
+        let (mut quorum_read, _) = start_read(3, 2, false, &[]);
+        assert_eq!(quorum_read.on_response(NodeId(1), ReadResponse::State(old.clone())), []);
+        assert_eq!(
+            quorum_read.on_response(NodeId(2), hash_response(&new)),
+            [read_replica(2, false)]
+        );
+        assert_eq!(
+            quorum_read.on_response(NodeId(2), ReadResponse::State(new.clone())),
+            [respond_action(&new)]
+        );
         // The last response triggers read repair of both stale replicas.
         let repair = |node| GetAction::Repair { node: NodeId(node), set: new.clone() };
-        assert_eq!(get.on_response(NodeId(3), hash(&old)), [repair(1), repair(3)]);
+        assert_eq!(quorum_read.on_response(NodeId(3), hash_response(&old)), [repair(1), repair(3)]);
     }
 
     #[test]
     fn hashes_alone_do_not_meet_quorum() {
         let set = state(&[1]);
-        let (mut get, _) = start_read(3, 2, false, &[]);
-        assert_eq!(get.on_response(NodeId(2), hash(&set)), []);
-        assert_eq!(get.on_response(NodeId(3), hash(&set)), []);
+        let (mut quorum_read, _) = start_read(3, 2, false, &[]);
+        assert_eq!(quorum_read.on_response(NodeId(2), hash_response(&set)), []);
+        assert_eq!(quorum_read.on_response(NodeId(3), hash_response(&set)), []);
         // The full read fails, so the state is requested from another replica.
-        assert_eq!(get.on_failure(NodeId(1)), [read_replica(2, false)]);
-        assert_eq!(get.on_response(NodeId(2), ReadResponse::State(set.clone())), [respond(&set)]);
+        assert_eq!(quorum_read.on_failure(NodeId(1)), [read_replica(2, false)]);
+        assert_eq!(
+            quorum_read.on_response(NodeId(2), ReadResponse::State(set.clone())),
+            [respond_action(&set)]
+        );
     }
 
     #[test]
     fn empty_fallback_does_not_count_towards_quorum() {
-        let (mut get, actions) = start_read(5, 2, false, &[2, 3]);
+        let (mut quorum_read, actions) = start_read(5, 2, false, &[2, 3]);
         assert_eq!(actions, [read_replica(1, false), read_replica(4, true), read_replica(5, true)]);
         let empty = SiblingSet::new();
-        assert_eq!(get.on_response(NodeId(1), ReadResponse::State(empty.clone())), []);
-        assert_eq!(get.on_response(NodeId(4), hash(&empty)), []);
-        // An empty full state does not count either, so the primaries that seem down are tried.
-        let actions = get.on_response(NodeId(5), ReadResponse::State(empty));
+        assert_eq!(quorum_read.on_response(NodeId(1), ReadResponse::State(empty.clone())), []);
+        assert_eq!(quorum_read.on_response(NodeId(4), hash_response(&empty)), []);
+        // A fallback's empty full state does not count towards R, so the read tries the primaries
+        // that seem down.
+        let actions = quorum_read.on_response(NodeId(5), ReadResponse::State(empty));
         assert_eq!(actions, [read_replica(2, false)]);
-        assert_eq!(get.on_failure(NodeId(2)), [read_replica(3, false)]);
-        assert_eq!(get.on_failure(NodeId(3)), [GetAction::QuorumUnmet { responses: 1 }]);
+        assert_eq!(quorum_read.on_failure(NodeId(2)), [read_replica(3, false)]);
+        assert_eq!(quorum_read.on_failure(NodeId(3)), [GetAction::QuorumUnmet { responses: 1 }]);
     }
 
     #[test]
     fn fallback_with_data_counts_towards_quorum() {
         let set = state(&[1]);
-        let (mut get, _) = start_read(4, 2, false, &[2]);
-        get.on_response(NodeId(1), ReadResponse::State(set.clone()));
-        assert_eq!(get.on_response(NodeId(4), hash(&set)), [respond(&set)]);
+        let (mut quorum_read, _) = start_read(4, 2, false, &[2]);
+        quorum_read.on_response(NodeId(1), ReadResponse::State(set.clone()));
+        assert_eq!(quorum_read.on_response(NodeId(4), hash_response(&set)), [respond_action(&set)]);
     }
 
     #[test]
     fn failed_read_is_not_treated_as_absent() {
-        let (mut get, _) = start_read(3, 3, false, &[]);
+        let (mut quorum_read, _) = start_read(3, 3, false, &[]);
         let empty = SiblingSet::new();
-        get.on_response(NodeId(1), ReadResponse::State(empty.clone()));
-        get.on_response(NodeId(2), hash(&empty));
-        assert_eq!(get.on_failure(NodeId(3)), [GetAction::QuorumUnmet { responses: 2 }]);
+        quorum_read.on_response(NodeId(1), ReadResponse::State(empty.clone()));
+        quorum_read.on_response(NodeId(2), hash_response(&empty));
+        assert_eq!(quorum_read.on_failure(NodeId(3)), [GetAction::QuorumUnmet { responses: 2 }]);
     }
 
     #[test]
     fn strict_quorum_reads_only_primaries() {
-        let (mut get, actions) = start_read(5, 2, true, &[2]);
+        let (mut quorum_read, actions) = start_read(5, 2, true, &[2]);
         assert_eq!(actions, [read_replica(1, false), read_replica(3, true)]);
-        assert_eq!(get.on_failure(NodeId(3)), [read_replica(2, false)]);
-        assert_eq!(get.on_failure(NodeId(2)), []);
+        assert_eq!(quorum_read.on_failure(NodeId(3)), [read_replica(2, false)]);
+        assert_eq!(quorum_read.on_failure(NodeId(2)), []);
     }
 
     #[test]
     fn early_hashes_do_not_trigger_extra_reads() {
         let set = state(&[1]);
-        let (mut get, actions) = start_read(5, 2, false, &[]);
+        let (mut quorum_read, actions) = start_read(5, 2, false, &[]);
         assert_eq!(actions, [read_replica(1, false), read_replica(2, true), read_replica(3, true)]);
-        assert_eq!(get.on_response(NodeId(2), hash(&set)), []);
-        assert_eq!(get.on_response(NodeId(3), hash(&set)), []);
+        assert_eq!(quorum_read.on_response(NodeId(2), hash_response(&set)), []);
+        assert_eq!(quorum_read.on_response(NodeId(3), hash_response(&set)), []);
         // When the full read fails, it is retried on a replica that sent a hash, not on a new node.
-        assert_eq!(get.on_failure(NodeId(1)), [read_replica(2, false)]);
-        assert_eq!(get.on_response(NodeId(2), ReadResponse::State(set.clone())), [respond(&set)]);
+        assert_eq!(quorum_read.on_failure(NodeId(1)), [read_replica(2, false)]);
+        assert_eq!(
+            quorum_read.on_response(NodeId(2), ReadResponse::State(set.clone())),
+            [respond_action(&set)]
+        );
     }
 
     #[test]
     fn hedge_requests_full_state_if_none_arrived() {
         let set = state(&[1]);
-        let (mut get, _) = start_read(4, 2, false, &[]);
-        assert_eq!(get.on_response(NodeId(2), hash(&set)), []);
-        assert_eq!(get.on_hedge(), [read_replica(2, false), read_replica(4, false)]);
-        assert_eq!(get.on_response(NodeId(2), ReadResponse::State(set.clone())), []);
-        assert_eq!(get.on_response(NodeId(3), hash(&set)), [respond(&set)]);
+        let (mut quorum_read, _) = start_read(4, 2, false, &[]);
+        assert_eq!(quorum_read.on_response(NodeId(2), hash_response(&set)), []);
+        assert_eq!(quorum_read.on_hedge(), [read_replica(2, false), read_replica(4, false)]);
+        assert_eq!(quorum_read.on_response(NodeId(2), ReadResponse::State(set.clone())), []);
+        assert_eq!(quorum_read.on_response(NodeId(3), hash_response(&set)), [respond_action(&set)]);
     }
 
     #[test]
     fn timeout_fails_read_and_ignores_late_responses() {
-        let (mut get, _) = start_read(3, 3, false, &[]);
-        get.on_response(NodeId(1), ReadResponse::State(state(&[1])));
-        assert_eq!(get.on_timeout(), [GetAction::QuorumUnmet { responses: 1 }]);
-        assert!(get.is_finished());
-        assert_eq!(get.on_response(NodeId(2), hash(&state(&[1]))), []);
+        let (mut quorum_read, _) = start_read(3, 3, false, &[]);
+        quorum_read.on_response(NodeId(1), ReadResponse::State(state(&[1])));
+        assert_eq!(quorum_read.on_timeout(), [GetAction::QuorumUnmet { responses: 1 }]);
+        assert!(quorum_read.is_finished());
+        assert_eq!(quorum_read.on_response(NodeId(2), hash_response(&state(&[1]))), []);
     }
 }

@@ -36,18 +36,18 @@ struct HintTarget {
     hint_count: u64,
     not_before_ms: u64,
     failures: u32,
-    /// When the target's last batch started.
+    /// When the last batch of hints for this target node started, on the monotonic clock.
     started_ms: u64,
     batch: Option<HintBatch>,
 }
 
 struct HintBatch {
-    unacknowledged: BTreeSet<HintId>,
-    delivered: Vec<DeliveredHint>,
+    unacknowledged_ids: BTreeSet<HintId>,
+    delivered_hints: Vec<DeliveredHint>,
     deadline_ms: u64,
-    failed: bool,
+    has_failed: bool,
     /// The store is reading the batch, and nothing has been sent yet.
-    loading: bool,
+    is_loading: bool,
 }
 
 /// Tracks hint counts, in-flight batches and backoff per target node.
@@ -98,7 +98,7 @@ impl HintScheduler {
         max_targets: usize,
         is_up: impl Fn(NodeId) -> bool,
     ) -> Vec<NodeId> {
-        let mut due: Vec<(u64, NodeId)> = self
+        let mut due_targets: Vec<(u64, NodeId)> = self
             .targets
             .iter()
             .filter(|(node, target)| {
@@ -110,21 +110,21 @@ impl HintScheduler {
             .map(|(node, target)| (target.started_ms, *node))
             .collect();
         // Serve the least recently served target first, to prevent starvation.
-        due.sort_unstable();
-        due.truncate(max_targets);
-        for (_, node) in &due {
+        due_targets.sort_unstable();
+        due_targets.truncate(max_targets);
+        for (_, node) in &due_targets {
             if let Some(target) = self.targets.get_mut(node) {
                 target.started_ms = now_ms;
                 target.batch = Some(HintBatch {
-                    unacknowledged: BTreeSet::new(),
-                    delivered: Vec::new(),
+                    unacknowledged_ids: BTreeSet::new(),
+                    delivered_hints: Vec::new(),
                     deadline_ms: now_ms + HINT_TIMEOUT_MS,
-                    failed: false,
-                    loading: true,
+                    has_failed: false,
+                    is_loading: true,
                 });
             }
         }
-        due.into_iter().map(|(_, node)| node).collect()
+        due_targets.into_iter().map(|(_, node)| node).collect()
     }
 
     /// Registers a batch loaded from the store. Returns the hints whose row no longer exists, which
@@ -141,13 +141,13 @@ impl HintScheduler {
         let Some(batch) = &mut target.batch else {
             return Vec::new();
         };
-        batch.loading = false;
-        let mut obsolete = Vec::new();
+        batch.is_loading = false;
+        let mut obsolete_hints = Vec::new();
         for hint in hints {
             if hint.row.is_some() {
-                batch.unacknowledged.insert(hint.id);
+                batch.unacknowledged_ids.insert(hint.id);
             } else {
-                obsolete.push(DeliveredHint {
+                obsolete_hints.push(DeliveredHint {
                     id: hint.id,
                     partition: hint.partition,
                     key: hint.key.clone(),
@@ -155,16 +155,17 @@ impl HintScheduler {
                 });
             }
         }
-        // `take_finished_batches` also completes a batch that has nothing to send.
-        obsolete
+        // Leave the batch open even if there is nothing to send: `take_finished_batches` completes
+        // it.
+        obsolete_hints
     }
 
     /// Records the target's acknowledgement of a hint.
     pub fn on_delivered(&mut self, node: NodeId, delivered: DeliveredHint) {
         if let Some(batch) = self.targets.get_mut(&node).and_then(|target| target.batch.as_mut())
-            && batch.unacknowledged.remove(&delivered.id)
+            && batch.unacknowledged_ids.remove(&delivered.id)
         {
-            batch.delivered.push(delivered);
+            batch.delivered_hints.push(delivered);
         }
     }
 
@@ -172,14 +173,14 @@ impl HintScheduler {
     /// failed.
     pub fn on_failed(&mut self, node: NodeId, hint: Option<HintId>) {
         if let Some(batch) = self.targets.get_mut(&node).and_then(|target| target.batch.as_mut()) {
-            batch.failed = true;
+            batch.has_failed = true;
             match hint {
                 Some(id) => {
-                    batch.unacknowledged.remove(&id);
+                    batch.unacknowledged_ids.remove(&id);
                 }
                 None => {
-                    batch.loading = false;
-                    batch.unacknowledged.clear();
+                    batch.is_loading = false;
+                    batch.unacknowledged_ids.clear();
                 }
             }
         }
@@ -187,10 +188,11 @@ impl HintScheduler {
 
     /// Removes finished and timed-out batches. Returns the start time and delivered hints of each.
     pub fn take_finished_batches(&mut self, now_ms: u64) -> Vec<(u64, Vec<DeliveredHint>)> {
-        let mut done = Vec::new();
+        let mut finished_batches = Vec::new();
         for target in self.targets.values_mut() {
             let is_finished = target.batch.as_ref().is_some_and(|batch| {
-                now_ms >= batch.deadline_ms || (!batch.loading && batch.unacknowledged.is_empty())
+                now_ms >= batch.deadline_ms
+                    || (!batch.is_loading && batch.unacknowledged_ids.is_empty())
             });
             if !is_finished {
                 continue;
@@ -198,7 +200,7 @@ impl HintScheduler {
             let Some(batch) = target.batch.take() else {
                 continue;
             };
-            if batch.failed || !batch.unacknowledged.is_empty() || batch.loading {
+            if batch.has_failed || !batch.unacknowledged_ids.is_empty() || batch.is_loading {
                 let backoff_ms = HINT_INTERVAL_MS << target.failures.min(5);
                 target.not_before_ms = now_ms + backoff_ms.min(HINT_BACKOFF_MAX_MS);
                 target.failures += 1;
@@ -206,12 +208,12 @@ impl HintScheduler {
                 target.failures = 0;
             }
             target.hint_count =
-                target.hint_count.saturating_sub(batch.delivered.len() as u64).max(1);
-            if !batch.delivered.is_empty() {
-                done.push((target.started_ms, batch.delivered));
+                target.hint_count.saturating_sub(batch.delivered_hints.len() as u64).max(1);
+            if !batch.delivered_hints.is_empty() {
+                finished_batches.push((target.started_ms, batch.delivered_hints));
             }
         }
-        done
+        finished_batches
     }
 }
 
@@ -224,25 +226,28 @@ mod tests {
         let nodes = ["x", "y", "z"].map(NodeId::from_name);
         let mut scheduler = HintScheduler::default();
         scheduler.on_counts(&nodes.map(|node| (node, 1_000)));
-        let mut scheduled = Vec::new();
+        let mut scheduled_targets = Vec::new();
         for now_ms in 1..=6 {
-            let due = scheduler.start_due_batches(now_ms, 1, |_| true);
-            assert_eq!(due.len(), 1);
-            scheduled.extend(&due);
-            // Each batch ends before the next one may begin.
+            let due_targets = scheduler.start_due_batches(now_ms, 1, |_| true);
+            assert_eq!(due_targets.len(), 1);
+            scheduled_targets.extend(&due_targets);
+            // Finish this hint batch, so that its target can be scheduled again.
             let hint = Hint {
                 id: HintId { file: 0, sequence: now_ms as i64 },
                 partition: Partition(0),
                 key: ItemKey::new(kinfold_causality::id::TableId(1), b"k", None),
                 row: None,
             };
-            scheduler.on_loaded(due[0], &[hint]);
+            scheduler.on_loaded(due_targets[0], &[hint]);
             scheduler.take_finished_batches(now_ms);
         }
         let mut expected = nodes.to_vec();
         expected.sort_unstable();
-        scheduled[..3].sort_unstable();
-        scheduled[3..].sort_unstable();
-        assert_eq!((&scheduled[..3], &scheduled[3..]), (&expected[..], &expected[..]));
+        scheduled_targets[..3].sort_unstable();
+        scheduled_targets[3..].sort_unstable();
+        assert_eq!(
+            (&scheduled_targets[..3], &scheduled_targets[3..]),
+            (&expected[..], &expected[..])
+        );
     }
 }

@@ -93,7 +93,8 @@ pub(super) enum Job {
     IngestRow(RowSource),
     /// Reads rows or leaves to serve a peer's request.
     ServePeerRequest(u64),
-    /// A step in handing off misplaced rows.
+    /// A store request for handing off rows that belong on other nodes. Holds the id of the handoff
+    /// step.
     MisplacedHandoff(u64),
     /// Reads or deletes a batch of expired items.
     ExpiryBatch(u64),
@@ -111,9 +112,9 @@ pub(super) enum Job {
     RecordSyncPoints,
     /// Deletes expired idempotency keys.
     ExpireIdempotencyKeys,
-    /// A store request from the Raft groups, with their own job id.
+    /// A store request from the Raft groups. Holds the job id that the Raft layer assigned.
     Strict(u64),
-    /// A module call from the Raft groups, with their own job id.
+    /// A WASM module call from the Raft groups. Holds the job id that the Raft layer assigned.
     StrictModuleCall(u64),
 }
 
@@ -122,7 +123,8 @@ pub(super) enum Job {
 pub(super) enum InternalEvent {
     /// A request could not be sent, because the recipient's address is unknown.
     Unsendable(MessageId),
-    /// A message from this node to itself, which lets it be queried like any other replica.
+    /// A message from this node to itself, so that the local replica is queried in the same way as
+    /// remote ones.
     Loopback(Message),
     /// A queued request has acquired its item lock.
     Resume(PendingRequestId),
@@ -143,9 +145,11 @@ pub(super) enum InternalEvent {
     RowIngested(RowSource, StoreResult),
     /// A rebuild needs these Merkle trees compared with the peer's, at high priority.
     CompareTrees(NodeId, Vec<(Partition, ReplicationFactor)>),
-    /// A tree is in sync with the peer as of this time, or `None` if the sync failed.
+    /// Syncing a Merkle tree with a peer has ended. Holds the time as of which the tree is in sync,
+    /// or `None` if the sync failed.
     TreeSyncFinished(SyncTarget, Option<u64>),
-    /// Anti-entropy found sync points between the local change log and the peer's log with this id.
+    /// Anti-entropy found change log positions at which the local and a peer's replicas were equal.
+    /// Holds the id of the peer's log and those positions.
     RecordSyncPoints(u64, Vec<LogSyncPoint>),
 }
 
@@ -160,8 +164,8 @@ pub(super) struct NodeState {
     /// The cluster clock, which determines item expiry.
     pub clock: ClusterClock,
     pub rng: RandomSource,
-    /// The store's incarnation mixed with a per-process random number. When it changes, writes
-    /// start new actor epochs.
+    /// The store's incarnation number mixed with a per-process random number. After this value
+    /// changes, writes use new version vector actors instead of continuing the old counters.
     pub incarnation: u64,
     /// Whether the node is shutting down. It then rejects forwarded requests, so that senders retry
     /// elsewhere.
@@ -286,7 +290,8 @@ impl NodeState {
         }
     }
 
-    /// Queues an event for another component, to be dispatched before this step ends.
+    /// Queues an event for another component, to be dispatched before the state machine handles its
+    /// next input.
     pub fn queue_event(&mut self, event: InternalEvent) {
         self.internal_events.push_back(event);
     }
@@ -332,11 +337,11 @@ impl<'a> Io<'a> {
         &mut self,
         node: NodeId,
         caller: PendingRpc,
-        message: impl FnOnce(MessageId) -> Message,
+        build_message: impl FnOnce(MessageId) -> Message,
     ) -> MessageId {
         let id = MessageId(self.next_id());
         self.pending_rpcs.insert(id, (node, caller));
-        if !self.send(node, message(id)) {
+        if !self.send(node, build_message(id)) {
             self.queue_event(InternalEvent::Unsendable(id));
         }
         id

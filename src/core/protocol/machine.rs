@@ -111,18 +111,19 @@ impl Machine {
     pub fn new(
         identity: NodeIdentity,
         timing: GossipTiming,
-        persisted: Option<MembershipRecord>,
+        persisted_membership: Option<MembershipRecord>,
         incarnation: u64,
         now: Now,
         mut rng: RandomSource,
     ) -> (Self, Vec<Effect>) {
-        let membership = Membership::new(identity, timing, persisted, rng());
+        let membership = Membership::new(identity, timing, persisted_membership, rng());
         let me = membership.me().node;
         // Start ids at a random value, so that a late response to the previous process matches no
         // new request.
         let first_id = rng() >> 1;
-        // A restored disk is indistinguishable from a restart without contacting peers, which may
-        // be unreachable. Use new actor epochs in every process, so that no dot is reused.
+        // Randomize the incarnation, so that this process starts new version vector actors and
+        // never reuses a dot. The disk may have been restored from a backup, which cannot be
+        // detected without contacting peers.
         let incarnation = if is_planted(PlantedBug::IncarnationReused) {
             incarnation
         } else {
@@ -274,8 +275,8 @@ impl Machine {
     fn tick(&mut self) {
         let Now { monotonic_ms: now_ms, wall_us } = self.node_state.now;
         let rng = &mut self.node_state.rng;
-        let gossip = self.cluster.membership.tick(now_ms, wall_us, rng);
-        self.execute_gossip_effects(gossip);
+        let gossip_effects = self.cluster.membership.tick(now_ms, wall_us, rng);
+        self.execute_gossip_effects(gossip_effects);
         let clock_offset_us = self.cluster.membership.median_clock_offset_us(self.node_state.now);
         self.node_state.clock.set_offset(clock_offset_us);
         self.handle_liveness_changes();
@@ -290,8 +291,8 @@ impl Machine {
         }
         if self.hints.tick(io!(self)) {
             self.fetch_modules();
-            let needed = self.publisher.needed_modules();
-            self.modules.evict_idle(io!(self), needed);
+            let needed_modules = self.publisher.needed_modules();
+            self.modules.evict_idle(io!(self), needed_modules);
         }
         self.node_state.budget.on_tick();
         self.tree_builder.tick(io!(self));
@@ -357,15 +358,15 @@ impl Machine {
             InternalEvent::TreeSyncFinished(target, started_ms) => {
                 self.rebuild.on_compared(io!(self), target, started_ms);
             }
-            InternalEvent::RecordSyncPoints(log, sync_points) => {
-                self.change_log.record_sync_points(io!(self), log, sync_points)
+            InternalEvent::RecordSyncPoints(peer_log_id, sync_points) => {
+                self.change_log.record_sync_points(io!(self), peer_log_id, sync_points)
             }
         }
     }
 
     /// Executes the effects of the membership protocol.
-    fn execute_gossip_effects(&mut self, gossip: Vec<MembershipEffect>) {
-        for event in gossip {
+    fn execute_gossip_effects(&mut self, gossip_effects: Vec<MembershipEffect>) {
+        for event in gossip_effects {
             match event {
                 MembershipEffect::Send { to, address, message } => self
                     .node_state
@@ -382,12 +383,12 @@ impl Machine {
                     self.node_state.effects.push(Effect::MembersChanged)
                 }
                 MembershipEffect::RenewIncarnation => {
-                    // Gossip shows that this node has lost state, so its stored write counters are
-                    // unsafe to continue.
+                    // Pick a new incarnation: gossip shows that this node has lost state, so
+                    // continuing its stored write counters could reuse dots.
                     let incarnation = (self.node_state.rng)();
                     self.node_state.incarnation = incarnation;
-                    let renew = Effect::RenewIncarnation { incarnation };
-                    self.node_state.effects.push(renew);
+                    let renew_effect = Effect::RenewIncarnation { incarnation };
+                    self.node_state.effects.push(renew_effect);
                     self.strict.on_incarnation_renewed(io!(self));
                 }
                 MembershipEffect::Fault(fault) => {
@@ -399,8 +400,8 @@ impl Machine {
 
     fn on_catalog_changed(&mut self) {
         let change = self.cluster.on_catalog_changed();
-        // Rows can arrive before their table's definition. The Merkle trees hold such rows under
-        // `NO_CLASS`.
+        // Also rebuild the Merkle trees if rows arrived before their table's definition: the trees
+        // hold such rows under `UNKNOWN_REPLICATION_FACTOR`.
         let has_unknown_table_rows =
             || self.tree_builder.trees().has_replication_factor(UNKNOWN_REPLICATION_FACTOR);
         if change == ReplicationChange::TablesAltered
@@ -415,8 +416,8 @@ impl Machine {
     }
 
     fn fetch_modules(&mut self) {
-        let offered = self.publisher.offered_modules();
-        self.modules.fetch_missing(io!(self), offered);
+        let offered_modules = self.publisher.offered_modules();
+        self.modules.fetch_missing(io!(self), offered_modules);
     }
 
     /// Calls the catalog publisher, and then executes the resulting gossip effects.
@@ -424,15 +425,15 @@ impl Machine {
         &mut self,
         step: impl FnOnce(&mut CatalogPublisher, &mut PublisherContext<'_>),
     ) {
-        let mut gossip = Vec::new();
+        let mut gossip_effects = Vec::new();
         let mut ctx = PublisherContext {
             node_state: &mut self.node_state,
             cluster: &mut self.cluster,
             modules: &self.modules,
-            gossip: &mut gossip,
+            gossip: &mut gossip_effects,
         };
         step(&mut self.publisher, &mut ctx);
-        self.execute_gossip_effects(gossip);
+        self.execute_gossip_effects(gossip_effects);
     }
 
     /// Notifies hinted handoff of recovered peers, and the Raft groups of failed ones.
@@ -448,13 +449,13 @@ impl Machine {
     /// Advances the data transfer to this node, and gossips its completion.
     fn advance_rebuild(&mut self) {
         let synced_layout = self.rebuild.tick(io!(self), self.tree_builder.trees());
-        if let Some(incomplete) = self.rebuild.take_incomplete_partitions() {
-            self.cluster.set_incomplete_partitions(incomplete);
+        if let Some(incomplete_partitions) = self.rebuild.take_incomplete_partitions() {
+            self.cluster.set_incomplete_partitions(incomplete_partitions);
         }
         if let Some(synced_layout) = synced_layout {
             let membership = &mut self.cluster.membership;
-            let gossip = membership.on_synced(synced_layout.version, synced_layout.digest);
-            self.execute_gossip_effects(gossip);
+            let gossip_effects = membership.on_synced(synced_layout.version, synced_layout.digest);
+            self.execute_gossip_effects(gossip_effects);
         }
     }
 
@@ -472,7 +473,7 @@ impl Machine {
             && trees.all_built()
             && misplaced::count_misplaced_items(&self.cluster, trees) == 0
             && self.strict.may_leave();
-        let gossip = self.cluster.membership.try_finish_leaving(is_drained);
-        self.execute_gossip_effects(gossip);
+        let gossip_effects = self.cluster.membership.try_finish_leaving(is_drained);
+        self.execute_gossip_effects(gossip_effects);
     }
 }

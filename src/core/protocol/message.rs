@@ -76,8 +76,8 @@ pub enum ItemOperation {
     Get { raw: bool },
     /// Writes a value. With `return_item`, responds with a read of the item after the write.
     Put { client_context: Context, value: Bytes, content_type: Arc<str>, return_item: bool },
-    /// Deletes the versions that the context covers or, without a context, the versions that a
-    /// quorum read finds.
+    /// Deletes the siblings that the client's causal context covers or, without a context, the
+    /// siblings that a quorum read finds.
     Delete { client_context: Option<Context> },
     /// Applies a CRDT operation.
     ApplyOperation { operation: Bytes },
@@ -88,7 +88,7 @@ pub enum ItemOperation {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         set: SiblingSet,
     },
-    /// Edits a CRDT relative to a version that the client has read.
+    /// Edits a CRDT document, relative to the document state that the client last read.
     Edit(#[serde(serialize_with = "format::only_since::<5, _, _>")] DocumentEdit),
 }
 
@@ -205,7 +205,7 @@ pub enum MergeOutcome {
 pub struct ValueResponse {
     pub value: Bytes,
     pub content_type: Arc<str>,
-    /// The causal context of all versions that were read.
+    /// The causal context that covers all siblings that were read.
     pub context: Context,
     /// Number of siblings that the value was merged from.
     pub siblings: u32,
@@ -301,8 +301,8 @@ pub enum Message {
         partition: Partition,
         key: ItemKey,
         hash_only: bool,
-        /// An idempotency key to look up. If it was used before, the response's context includes
-        /// it.
+        /// An idempotency key to look up. If the replica has seen this key, the causal context in
+        /// the response includes the key.
         #[serde(
             skip_serializing_if = "format::before::<5, _>",
             deserialize_with = "format::since::<5, _, _>"
@@ -447,8 +447,8 @@ impl Message {
     pub fn remaining_timeout_ms(&self) -> Option<u64> {
         match self {
             Message::Forward { item, .. } => Some(item.timeout_ms),
-            // Never expire the entire Raft batch: its other messages stay useful however late they
-            // are.
+            // Return `u64::MAX` for a Raft batch with client requests, so that the batch is never
+            // dropped as expired: its Raft messages stay useful however late they arrive.
             Message::Strict { message, .. } => message.has_client_requests().then_some(u64::MAX),
             _ => None,
         }

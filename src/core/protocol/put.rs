@@ -15,7 +15,8 @@
 use kinfold_causality::id::NodeId;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-/// Maximum number of replica sets: one per active layout.
+/// Maximum number of replica sets per write: one for each layout (partition assignment) that is
+/// active during rebalancing.
 pub const MAX_REPLICA_SETS: usize = 8;
 const _: () = assert!(MAX_REPLICA_SETS >= kinfold_cluster::membership::MAX_LAYOUTS);
 
@@ -44,11 +45,12 @@ impl ReplicaSetMask {
 /// The progress of replicating a write to one primary.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum ReplicaWriteStatus {
-    /// Sent to the primary, but not acknowledged. If `hedged`, also sent to a fallback.
+    /// The write was sent to the primary, but is not acknowledged yet. If `hedged`, the write was
+    /// also sent to a fallback.
     Sent { hedged: bool },
     /// The primary acknowledged the write.
     Acked,
-    /// Sent to this fallback with a hint, but not acknowledged.
+    /// The write was sent to this fallback node with a hint, but is not acknowledged yet.
     SentToFallback(NodeId),
     /// A fallback stored the write with a hint.
     HintedOnFallback,
@@ -111,7 +113,7 @@ pub struct QuorumWrite {
     /// The fallbacks in use, and the replica sets that they count towards.
     active_fallbacks: Vec<(NodeId, ReplicaSetMask)>,
     /// The nodes that acknowledged the write, and the replica sets that they count towards.
-    acked: Vec<(NodeId, ReplicaSetMask)>,
+    acked_nodes: Vec<(NodeId, ReplicaSetMask)>,
     /// Nodes that have not responded yet.
     pending_nodes: Vec<NodeId>,
     strict_quorum: bool,
@@ -142,31 +144,32 @@ impl QuorumWrite {
                 fallbacks.push_back(node);
             }
         }
-        // An older layout may have fewer than W nodes. The newest layout still requires the full W.
-        let required = |(set_index, primaries): (usize, &Vec<NodeId>)| match set_index {
+        // Cap the quorum of an older layout at its number of primaries. The newest layout always
+        // requires the full W.
+        let quorum_size = |(set_index, primaries): (usize, &Vec<NodeId>)| match set_index {
             0 => w,
             _ => w.min(primaries.len()),
         };
-        let mut put = QuorumWrite {
-            required_acks: replica_sets.iter().enumerate().map(required).collect(),
+        let mut quorum_write = QuorumWrite {
+            required_acks: replica_sets.iter().enumerate().map(quorum_size).collect(),
             fallbacks,
             active_fallbacks: Vec::new(),
-            acked: Vec::with_capacity(replicas.len()),
+            acked_nodes: Vec::with_capacity(replicas.len()),
             pending_nodes: Vec::with_capacity(replicas.len()),
             strict_quorum,
             has_responded: false,
             finished: false,
             replicas,
         };
-        let local_replica = put.replicas.iter().find(|replica| replica.primary == me);
+        let local_replica = quorum_write.replicas.iter().find(|replica| replica.primary == me);
         let quorum_membership = match local_replica {
             _ if !strict_quorum => ReplicaSetMask::all(replica_sets.len()),
             Some(replica) => replica.replica_sets,
             None => ReplicaSetMask::default(),
         };
-        put.acked.push((me, quorum_membership));
-        let local_hints = put.assign_targets(me, is_up);
-        (put, local_hints)
+        quorum_write.acked_nodes.push((me, quorum_membership));
+        let local_hints = quorum_write.assign_targets(me, is_up);
+        (quorum_write, local_hints)
     }
 
     /// Assigns a fallback to each primary that is down. Returns the primaries that need a hint on
@@ -196,15 +199,17 @@ impl QuorumWrite {
             };
         }
         self.fallbacks.retain(|&node| node != me);
-        // If the primaries have recovered in the meantime, the coordinator is neither primary nor
-        // fallback. Store a hint for each primary, so that hinted handoff removes its row.
+        // Store a hint for every primary if the coordinator is neither a primary nor a fallback,
+        // for example because the primaries have just recovered. Hinted handoff then removes the
+        // coordinator's copy of the row.
         if !is_primary && !is_fallback && local_hints.is_empty() {
             local_hints.extend(self.replicas.iter().map(|replica| replica.primary));
         }
         local_hints
     }
 
-    /// Makes `node` count towards the replica sets of the primary at `index`.
+    /// Makes an acknowledgement from the fallback `node` count towards the same quorums as one from
+    /// the primary at `index`.
     fn assign_fallback(&mut self, node: NodeId, index: usize) {
         self.active_fallbacks.push((node, self.replicas[index].replica_sets));
     }
@@ -252,7 +257,7 @@ impl QuorumWrite {
     /// Handles a node's acknowledgement that the write is durable.
     pub fn on_ack(&mut self, node: NodeId) -> Vec<PutAction> {
         let mut actions = Vec::new();
-        self.pending_nodes.retain(|&pending| pending != node);
+        self.pending_nodes.retain(|&pending_node| pending_node != node);
         for replica in &mut self.replicas {
             if replica.primary == node {
                 replica.status = ReplicaWriteStatus::Acked;
@@ -265,8 +270,8 @@ impl QuorumWrite {
                 replica.status = ReplicaWriteStatus::HintedOnFallback;
             }
         }
-        if !self.acked.iter().any(|(acked, _)| *acked == node) {
-            self.acked.push((node, self.quorum_membership(node)));
+        if !self.acked_nodes.iter().any(|(acked_node, _)| *acked_node == node) {
+            self.acked_nodes.push((node, self.quorum_membership(node)));
         }
         self.check_quorum(&mut actions);
         actions
@@ -284,12 +289,13 @@ impl QuorumWrite {
             let needs_fallback = match replica.status {
                 ReplicaWriteStatus::Sent { hedged } => {
                     if replica.primary == node && hedged {
-                        // The write was already hedged to a fallback.
+                        // The primary failed after the write was hedged, so rely on the fallback
+                        // that already got the write.
                         let hedge_fallback =
                             replica.hedge_fallback.expect("a hedged write has a fallback");
                         self.replicas[index].status =
                             ReplicaWriteStatus::SentToFallback(hedge_fallback);
-                        // The fallback may have failed before the primary did.
+                        // Pick another fallback if the hedge fallback has already failed.
                         !self.pending_nodes.contains(&hedge_fallback)
                     } else {
                         replica.primary == node
@@ -389,7 +395,7 @@ impl QuorumWrite {
             |(_, replica_sets): &&(NodeId, ReplicaSetMask)| replica_sets.contains(set_index);
         let would_count = |node: &&NodeId| self.quorum_membership(**node).contains(set_index);
         (
-            self.acked.iter().filter(is_in_set).count(),
+            self.acked_nodes.iter().filter(is_in_set).count(),
             self.pending_nodes.iter().filter(would_count).count(),
         )
     }
@@ -397,17 +403,17 @@ impl QuorumWrite {
     /// Returns whether a replica set would miss its quorum even if all outstanding writes
     /// succeeded.
     fn is_quorum_unreachable(&self) -> bool {
-        self.required_acks.iter().enumerate().any(|(set_index, &required)| {
-            let (ack_count, pending) = self.ack_counts(set_index);
-            ack_count + pending < required
+        self.required_acks.iter().enumerate().any(|(set_index, &quorum_size)| {
+            let (ack_count, pending_count) = self.ack_counts(set_index);
+            ack_count + pending_count < quorum_size
         })
     }
 
     fn check_quorum(&mut self, actions: &mut Vec<PutAction>) {
         if !self.has_responded {
             let planted_extra_ack = usize::from(is_planted(PlantedBug::WriteQuorumOffByOne));
-            let has_quorum = |(set_index, required): (usize, &usize)| {
-                self.ack_counts(set_index).0 + planted_extra_ack >= *required
+            let has_quorum = |(set_index, quorum_size): (usize, &usize)| {
+                self.ack_counts(set_index).0 + planted_extra_ack >= *quorum_size
             };
             if self.required_acks.iter().enumerate().all(has_quorum) {
                 self.has_responded = true;

@@ -25,8 +25,8 @@ pub struct BucketFilter {
 
 impl BucketFilter {
     /// Creates a filter for the `selected` buckets of a tree with `width` buckets.
-    pub fn new(width: u32, selected: BTreeSet<u32>) -> Self {
-        BucketFilter { width, selected: selected.into_iter().collect() }
+    pub fn new(width: u32, selected_buckets: BTreeSet<u32>) -> Self {
+        BucketFilter { width, selected: selected_buckets.into_iter().collect() }
     }
 
     /// Returns whether `key` hashes to a selected bucket.
@@ -120,7 +120,7 @@ impl PeerRpc for ScanRequest {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreScan {
     pub range: KeyRange,
-    /// If set, the scan skips items outside these Merkle buckets, and no others.
+    /// If set, the scan returns only items in these Merkle buckets.
     pub buckets: Option<BucketFilter>,
     /// Whether to scan in descending key order.
     pub reverse: bool,
@@ -130,8 +130,8 @@ pub struct StoreScan {
     pub max_live_rows: usize,
     /// The scan stops after this many value bytes, but never before the first row.
     pub max_bytes: usize,
-    /// If true, an unreadable row stops the scan, or fails it if it is the first row, and the reply
-    /// includes state hashes. If false, unreadable rows are skipped.
+    /// If true, the scan stops before an unreadable row (or fails if that row comes first), and the
+    /// reply includes state hashes. If false, unreadable rows are skipped.
     pub stop_at_corruption: bool,
     /// Whether to omit the values from a reply that includes state hashes.
     pub hashes_only: bool,

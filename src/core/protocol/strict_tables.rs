@@ -1,9 +1,9 @@
-//! Connects strict tables to the node: passes events to its Raft [`RaftGroups`] and executes their
-//! effects.
+//! Connects strict tables to the node: passes events to the node's [`RaftGroups`] and executes the
+//! resulting effects.
 //!
 //! Guarantees: a node without strict tables does no Raft work, and each client gets exactly one
-//! response. A first seed that may have lost its disk does not bootstrap Raft groups, since they
-//! could assign table names a second time.
+//! response. A first seed node that may have lost its disk does not bootstrap Raft groups, because
+//! new groups could assign a table name a second time.
 
 pub mod conversions;
 pub mod derivations;
@@ -60,8 +60,8 @@ pub enum StrictStatusQuery {
 #[derive(Default)]
 pub(super) struct StrictTables {
     /// The Raft state loaded at startup, held until the groups start.
-    stored: Option<StoredNode>,
-    /// `None` until the node needs Raft.
+    persisted_state: Option<StoredNode>,
+    /// This node's Raft groups, or `None` until a strict table needs them.
     groups: Option<Box<RaftGroups>>,
     /// Whether the groups started from state that an earlier process persisted.
     is_loaded_from_disk: bool,
@@ -74,15 +74,16 @@ pub(super) struct StrictTables {
     last_sent_ring: Option<(Arc<Ring>, bool)>,
     last_tick_ms: u64,
     pending_requests: usize,
-    /// Reusable buffer; empty between calls.
+    /// Buffer for the Raft groups' effects, reused to avoid allocation. Empty between calls.
     effects: Vec<GroupEffect>,
 }
 
 impl StrictTables {
     /// Loads the persisted Raft state, and starts the groups if needed.
-    pub fn load(&mut self, io: &mut Io<'_>, stored: StoredNode) {
-        let has_raft_state = stored.bootstrap_record.is_some() || !stored.groups.is_empty();
-        self.stored = Some(stored);
+    pub fn load(&mut self, io: &mut Io<'_>, persisted_state: StoredNode) {
+        let has_raft_state =
+            persisted_state.bootstrap_record.is_some() || !persisted_state.groups.is_empty();
+        self.persisted_state = Some(persisted_state);
         self.is_loaded_from_disk = has_raft_state;
         if has_raft_state { self.start_groups(io) } else { self.on_tables_changed(io) }
     }
@@ -107,8 +108,8 @@ impl StrictTables {
         }
     }
 
-    /// Stops participating in Raft if gossip shows that this node's disk was rolled back, since it
-    /// may have lost votes and log entries. A node that has the only replica continues.
+    /// Stops participating in Raft if gossip shows that this node's disk was rolled back, since the
+    /// node may have lost votes and log entries. Does nothing if the replication factor is 1.
     pub fn on_incarnation_renewed(&mut self, io: &mut Io<'_>) {
         let membership = &io.cluster.membership;
         let is_replicated = membership.layout().is_some_and(|layout| layout.replicas() > 1);
@@ -129,13 +130,13 @@ impl StrictTables {
         if self.groups.is_some() || self.is_outdated {
             return;
         }
-        let stored = self.stored.take().unwrap_or_default();
+        let persisted_state = self.persisted_state.take().unwrap_or_default();
         let mut seed = (io.rng)();
         let rng = move || {
             seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
             splitmix64(seed)
         };
-        let groups = RaftGroups::new(io.me, stored, io.now, Box::new(rng));
+        let groups = RaftGroups::new(io.me, persisted_state, io.now, Box::new(rng));
         self.groups = Some(Box::new(groups));
         let cluster = io.cluster;
         let members = cluster.membership.members().map(|member| member.node);
@@ -168,8 +169,8 @@ impl StrictTables {
         });
         let mut nodes: BTreeSet<NodeId> = layout.nodes().iter().copied().collect();
         let members = io.cluster.membership.members();
-        let leaving = members.filter(|member| member.status == MemberStatus::Leaving);
-        nodes.extend(leaving.map(|member| member.node));
+        let leaving_members = members.filter(|member| member.status == MemberStatus::Leaving);
+        nodes.extend(leaving_members.map(|member| member.node));
         // Include this node even if it has no partitions, since it still serves clients.
         nodes.extend(is_up.then_some(io.me));
         let placement = Event::LayoutChanged {
@@ -179,10 +180,11 @@ impl StrictTables {
             is_first_seed: io.cluster.membership.is_first_seed(),
         };
         self.step(io, placement);
-        // Report removed nodes as down: the failure detector may drop them before it suspects them.
+        // Report removed nodes as down, because the failure detector may stop tracking a node
+        // before suspecting it.
         let members = io.cluster.membership.members();
-        let removed = members.filter(|member| member.status == MemberStatus::Removed);
-        for node in removed.map(|member| member.node).collect::<Vec<_>>() {
+        let removed_members = members.filter(|member| member.status == MemberStatus::Removed);
+        for node in removed_members.map(|member| member.node).collect::<Vec<_>>() {
             self.on_peer_down(io, node);
         }
     }
@@ -193,7 +195,8 @@ impl StrictTables {
             return;
         };
         groups.step(io.now, event, &mut self.effects);
-        // Module calls that failed immediately; their results are delivered after the loop.
+        // Collect the results of WASM module calls that fail immediately, to deliver them to the
+        // Raft groups after the loop.
         let mut output = Vec::new();
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
@@ -232,8 +235,8 @@ impl StrictTables {
         self.step(io, Event::OperationFinished { job, result: output });
     }
 
-    /// Returns why this node must not bootstrap Raft groups, or `None` if it may. Seeds that have
-    /// not responded might already have groups.
+    /// Returns why this node must not bootstrap Raft groups, or `None` if bootstrapping is safe. A
+    /// seed node that has not responded might already have Raft groups.
     fn bootstrap_blocker(&self, io: &Io<'_>) -> Option<String> {
         if self.groups.is_some() || is_planted(PlantedBug::BootstrapWithoutSeeds) {
             return None;
@@ -253,8 +256,8 @@ impl StrictTables {
 
     /// Passes a client request to the Raft groups, or rejects it if the node is not ready.
     pub fn on_client(&mut self, io: &mut Io<'_>, request: RequestId, item: StrictItemRequest) {
-        let ready = io.cluster.readiness(io.now.monotonic_ms);
-        let rejection = match ready {
+        let readiness = io.cluster.readiness(io.now.monotonic_ms);
+        let rejection = match readiness {
             Err(reason) => Some(reason.to_string()),
             Ok(()) if self.is_outdated => Some(
                 "the node's data directory is an older copy, and it is about to get strict \
@@ -288,8 +291,8 @@ impl StrictTables {
     pub fn on_message(&mut self, io: &mut Io<'_>, from: NodeId, message: GroupMessage) {
         let membership = &io.cluster.membership;
         let is_member = membership.can_participate() && membership.cluster().is_some();
-        // A message from this cluster's bootstrapped groups makes it safe to start. One from an
-        // earlier cluster does not.
+        // Start the local Raft groups if the sender is a member of this cluster whose groups are
+        // already bootstrapped. A sender from an earlier cluster does not count.
         let is_from_own_cluster = || message.is_bootstrapped() && membership.member(from).is_some();
         if is_member && (self.bootstrap_blocker(io).is_none() || is_from_own_cluster()) {
             self.start_groups(io);
@@ -316,7 +319,8 @@ impl StrictTables {
 
     /// Notifies the Raft groups that a peer is suspected or disconnected.
     pub fn on_peer_down(&mut self, io: &mut Io<'_>, node: NodeId) {
-        // Ignore this node's own id, which a disconnecting clone of it would report.
+        // Never report this node itself as down. Its id can appear here when a duplicate process
+        // with the same id disconnects.
         if self.groups.is_some() && node != io.me && self.suspected_peers.insert(node) {
             self.step(io, Event::NodeDown { node });
         }
@@ -342,7 +346,8 @@ impl StrictTables {
         }
     }
 
-    /// Signals the end of an input batch, so that its reads share one ReadIndex round.
+    /// Signals the end of an input batch, so that all reads in the batch share one Raft ReadIndex
+    /// round.
     pub fn flush_batch(&mut self, io: &mut Io<'_>) {
         self.step(io, Event::Idle);
     }
@@ -389,8 +394,8 @@ impl StrictTables {
         self.groups.as_ref().and_then(|groups| groups.under_replicated(query_id))
     }
 
-    /// Starts a forced reconfiguration of the groups that lost their quorum with the permanently
-    /// failed `lost_nodes`. `None` cancels it.
+    /// Starts a forced reconfiguration of the Raft groups that lost their quorum when `lost_nodes`
+    /// failed permanently. Passing `None` cancels the reconfiguration.
     pub fn recover(&mut self, io: &mut Io<'_>, lost_nodes: Option<Vec<NodeId>>) {
         self.step(io, Event::Recover { lost_nodes });
     }
@@ -450,8 +455,8 @@ fn respond(io: &mut Io<'_>, request: RequestId, response: Response) {
 
 /// Applies the SplitMix64 output function to a counter (Steele et al., *Fast Splittable
 /// Pseudorandom Number Generators*, 2014).
-fn splitmix64(count: u64) -> u64 {
-    let mixed = (count ^ (count >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+fn splitmix64(counter: u64) -> u64 {
+    let mixed = (counter ^ (counter >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
 }

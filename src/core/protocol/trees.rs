@@ -29,25 +29,26 @@ pub type ReplicationFactor = u8;
 /// Placeholder replication factor for items of an unknown table. Such items have no primaries.
 pub const UNKNOWN_REPLICATION_FACTOR: ReplicationFactor = 0;
 
-/// Maximum leaves computed per store request. A request blocks the writer of the partition's file
-/// for about a millisecond.
+/// Maximum number of Merkle leaves computed per store request. A request blocks writes to the
+/// partition's database file for about a millisecond.
 pub const LEAVES_PER_REQUEST: usize = 256;
 /// Rate limit on computing leaves. After startup, a million rows take about 90 seconds at 5% of one
 /// core.
 pub const LEAVES_PER_SECOND: u64 = 12_800;
-/// Capacity of the token bucket for leaves: 100 ms worth, which limits the burst after an idle
-/// period.
+/// Capacity of the token bucket that rate-limits Merkle leaf computation: 100 ms worth of leaves,
+/// to limit the burst after an idle period.
 const MAX_LEAF_TOKENS: i64 = LEAVES_PER_SECOND as i64 / 10;
 
 /// A Merkle tree build in progress for one partition.
 struct TreeBuild {
     partition: Partition,
-    /// The last key scanned. The partial trees cover all rows up to and including it.
+    /// The last item key scanned. The partial Merkle trees cover all rows up to and including this
+    /// key.
     cursor: Option<ItemKey>,
     trees: BTreeMap<ReplicationFactor, MerkleTree>,
     corrupt_rows: u64,
     /// Whether replication factors changed during the build, so that its result must be discarded.
-    invalidated: bool,
+    is_invalidated: bool,
 }
 
 /// The result of building a partition's Merkle trees.
@@ -70,7 +71,7 @@ pub struct MerkleTrees {
     current_build: Option<TreeBuild>,
     /// Whether a request for leaves is outstanding at the store.
     request_in_flight: bool,
-    /// Partitions to scan ahead of the regular round.
+    /// Partitions to scan early, ahead of the periodic pass over all partitions.
     scrub_queue: VecDeque<Partition>,
     /// The next partition to scan in the current round.
     next_partition: u32,
@@ -79,8 +80,8 @@ pub struct MerkleTrees {
     /// were tokens.
     leaf_tokens: i64,
     tokens_updated_ms: u64,
-    /// The change log position that the trees reflect; empty until the store reports it.
-    /// `last_sequence` overrides it for partitions with later changes.
+    /// The change log position that the Merkle trees reflect; empty until reported by the store.
+    /// For partitions changed since that report, `last_sequence` takes precedence.
     log_position: ChangeLogPosition,
     last_sequence: BTreeMap<Partition, u64>,
 }
@@ -134,14 +135,17 @@ impl MerkleTrees {
         self.scrub_queue.clear();
         self.next_partition = 0;
         if let Some(current_build) = &mut self.current_build {
-            current_build.invalidated = true;
+            current_build.is_invalidated = true;
         }
     }
 
     /// Returns whether any built or partially built tree has items with this replication factor.
-    pub fn has_replication_factor(&self, class: ReplicationFactor) -> bool {
+    pub fn has_replication_factor(&self, replication_factor: ReplicationFactor) -> bool {
         let current_build = self.current_build.iter().map(|current_build| &current_build.trees);
-        self.built_trees.values().chain(current_build).any(|trees| trees.contains_key(&class))
+        self.built_trees
+            .values()
+            .chain(current_build)
+            .any(|trees| trees.contains_key(&replication_factor))
     }
 
     /// Returns whether the partition's trees are built.
@@ -158,10 +162,10 @@ impl MerkleTrees {
     pub fn root(
         &self,
         partition: Partition,
-        class: ReplicationFactor,
+        replication_factor: ReplicationFactor,
     ) -> Option<(MerkleHash, u64)> {
         let trees = self.built_trees.get(&partition)?;
-        let tree = trees.get(&class);
+        let tree = trees.get(&replication_factor);
         Some(tree.map_or((MerkleHash::default(), 0), |tree| (tree.root(), tree.item_count())))
     }
 
@@ -170,14 +174,14 @@ impl MerkleTrees {
     pub fn children(
         &self,
         partition: Partition,
-        class: ReplicationFactor,
+        replication_factor: ReplicationFactor,
         level: u32,
         index: u32,
     ) -> Option<Vec<MerkleHash>> {
-        match self.built_trees.get(&partition)?.get(&class) {
+        match self.built_trees.get(&partition)?.get(&replication_factor) {
             Some(tree) => tree.children(level, index),
-            // An empty tree has the same shape as any other, so the node that the peer requested
-            // must still be in range.
+            // Treat a missing tree as empty: return zero hashes, provided that the requested tree
+            // node is in range.
             None => {
                 let node_exists = level < self.depth() && index < merkle::FANOUT.pow(level);
                 node_exists.then(|| vec![MerkleHash::default(); merkle::FANOUT as usize])
@@ -189,9 +193,9 @@ impl MerkleTrees {
     pub fn buckets(
         &self,
         partition: Partition,
-        class: ReplicationFactor,
+        replication_factor: ReplicationFactor,
     ) -> Option<Vec<MerkleHash>> {
-        let tree = self.built_trees.get(&partition)?.get(&class);
+        let tree = self.built_trees.get(&partition)?.get(&replication_factor);
         Some(match tree {
             Some(tree) => tree.level(self.depth()).iter().copied().map(MerkleHash).collect(),
             None => vec![MerkleHash::default(); self.width as usize],
@@ -214,30 +218,29 @@ impl MerkleTrees {
         &self,
     ) -> impl Iterator<Item = (Partition, ReplicationFactor, u64)> + '_ {
         self.built_trees.iter().flat_map(|(partition, trees)| {
-            trees
-                .iter()
-                .filter(|(_, tree)| tree.item_count() > 0)
-                .map(|(class, tree)| (*partition, *class, tree.item_count()))
+            trees.iter().filter(|(_, tree)| tree.item_count() > 0).map(
+                |(replication_factor, tree)| (*partition, *replication_factor, tree.item_count()),
+            )
         })
     }
 
-    /// Applies a row change to the built tree, and to a build in progress that has already passed
-    /// the key.
-    pub fn on_change(&mut self, change: &LeafChange, class: ReplicationFactor) {
+    /// Applies a row change to the built Merkle tree, and also to a tree under construction whose
+    /// scan has already passed the row.
+    pub fn on_change(&mut self, change: &LeafChange, replication_factor: ReplicationFactor) {
         let width = self.width;
-        if let Some(logged) = change.log_entry {
-            self.last_sequence.insert(change.partition, logged.sequence);
+        if let Some(log_entry) = change.log_entry {
+            self.last_sequence.insert(change.partition, log_entry.sequence);
         }
         if let Some(current_build) = &mut self.current_build
             && current_build.partition == change.partition
             && current_build.cursor.as_ref().is_some_and(|cursor| change.key <= *cursor)
         {
-            apply_change(&mut current_build.trees, width, change, class);
+            apply_change(&mut current_build.trees, width, change, replication_factor);
         }
         if let Some(trees) = self.built_trees.get_mut(&change.partition) {
-            apply_change(trees, width, change, class);
+            apply_change(trees, width, change, replication_factor);
         }
-        if change.repaired {
+        if change.replaced_corrupt_row {
             self.schedule_scrub(change.partition);
         }
     }
@@ -272,7 +275,7 @@ impl MerkleTrees {
         if self.leaf_tokens <= 0 {
             return None;
         }
-        if self.current_build.as_ref().is_some_and(|current_build| current_build.invalidated) {
+        if self.current_build.as_ref().is_some_and(|current_build| current_build.is_invalidated) {
             self.current_build = None;
         }
         if self.current_build.is_none() {
@@ -282,7 +285,7 @@ impl MerkleTrees {
                 cursor: None,
                 trees: BTreeMap::new(),
                 corrupt_rows: 0,
-                invalidated: false,
+                is_invalidated: false,
             });
         }
         self.request_in_flight = true;
@@ -323,7 +326,7 @@ impl MerkleTrees {
         &mut self,
         leaves: &[MerkleLeaf],
         done: bool,
-        class_of: impl Fn(TableId) -> ReplicationFactor,
+        replication_factor_of: impl Fn(TableId) -> ReplicationFactor,
     ) -> Option<TreeBuildResult> {
         self.request_in_flight = false;
         self.leaf_tokens -= leaves.len() as i64;
@@ -332,16 +335,18 @@ impl MerkleTrees {
         for leaf in leaves {
             match leaf.hash {
                 Some(hash) => {
-                    let class = class_of(leaf.key.table());
-                    let tree =
-                        current_build.trees.entry(class).or_insert_with(|| MerkleTree::new(width));
+                    let replication_factor = replication_factor_of(leaf.key.table());
+                    let tree = current_build
+                        .trees
+                        .entry(replication_factor)
+                        .or_insert_with(|| MerkleTree::new(width));
                     tree.update(&leaf.key, None, Some(hash));
                 }
                 None => current_build.corrupt_rows += 1,
             }
             current_build.cursor = Some(leaf.key.clone());
         }
-        if !done || current_build.invalidated {
+        if !done || current_build.is_invalidated {
             return None;
         }
         let TreeBuild { partition, trees, corrupt_rows, .. } = self.current_build.take()?;
@@ -352,7 +357,7 @@ impl MerkleTrees {
                 trees
                     .iter()
                     .filter(|(_, tree)| tree.root() != MerkleHash::default())
-                    .map(|(class, tree)| (*class, tree.root()))
+                    .map(|(replication_factor, tree)| (*replication_factor, tree.root()))
                     .collect::<Vec<_>>()
             };
             roots(&old_trees) != roots(new_trees)
@@ -365,13 +370,13 @@ fn apply_change(
     trees: &mut BTreeMap<ReplicationFactor, MerkleTree>,
     width: u32,
     change: &LeafChange,
-    class: ReplicationFactor,
+    replication_factor: ReplicationFactor,
 ) {
-    let tree = trees.entry(class).or_insert_with(|| MerkleTree::new(width));
-    tree.update(&change.key, change.before, change.after);
+    let tree = trees.entry(replication_factor).or_insert_with(|| MerkleTree::new(width));
+    tree.update(&change.key, change.old_hash, change.new_hash);
     // Drop empty trees, so that empty partitions use no memory.
     if tree.item_count() == 0 && tree.root() == MerkleHash::default() {
-        trees.remove(&class);
+        trees.remove(&replication_factor);
     }
 }
 
@@ -391,7 +396,7 @@ mod tests {
         ItemKey::new(TableId(u64::from(number % 3)), &[number], None)
     }
 
-    fn class_of(table: TableId) -> ReplicationFactor {
+    fn replication_factor_of(table: TableId) -> ReplicationFactor {
         table.0 as ReplicationFactor
     }
 
@@ -434,12 +439,12 @@ mod tests {
                         expiry: ItemExpiry::default(),
                     })
                     .collect();
-                trees.on_leaves(&leaves, true, class_of);
+                trees.on_leaves(&leaves, true, replication_factor_of);
                 leaf_count += leaves.len() as u64;
             }
-            let allowed = 10 * LEAVES_PER_SECOND + 2 * MAX_LEAF_TOKENS as u64;
-            assert!(leaf_count <= allowed, "{leaf_count} leaves at {latency_ms} ms each");
-            assert!(2 * leaf_count > allowed, "only {leaf_count} leaves");
+            let max_leaf_count = 10 * LEAVES_PER_SECOND + 2 * MAX_LEAF_TOKENS as u64;
+            assert!(leaf_count <= max_leaf_count, "{leaf_count} leaves at {latency_ms} ms each");
+            assert!(2 * leaf_count > max_leaf_count, "only {leaf_count} leaves");
         }
     }
 
@@ -462,12 +467,12 @@ mod tests {
                         let change = LeafChange {
                             partition: PARTITION,
                             key: key(number),
-                            before: state(before),
-                            after: state(value),
-                            repaired: false,
+                            old_hash: state(before),
+                            new_hash: state(value),
+                            replaced_corrupt_row: false,
                             log_entry: None,
                         };
-                        trees.on_change(&change, class_of(key(number).table()));
+                        trees.on_change(&change, replication_factor_of(key(number).table()));
                     }
                     TreeOperation::ScanLeaves(limit) => {
                         now_ms += 1000;
@@ -487,20 +492,20 @@ mod tests {
                             .collect();
                         let done = remaining.len() <= limit;
                         let batch = &remaining[..remaining.len().min(limit)];
-                        let result = trees.on_leaves(batch, done, class_of);
+                        let result = trees.on_leaves(batch, done, replication_factor_of);
                         prop_assert!(result.is_none_or(|result| !result.had_diverged));
                     }
                 }
                 if trees.is_built(PARTITION) {
-                    for class in 0..3 {
+                    for replication_factor in 0..3 {
                         let mut expected = MerkleTree::new(trees.width());
                         for (key, value) in &rows {
-                            if class_of(key.table()) == class {
+                            if replication_factor_of(key.table()) == replication_factor {
                                 expected.update(key, None, state(*value));
                             }
                         }
                         let root = Some((expected.root(), expected.item_count()));
-                        prop_assert_eq!(trees.root(PARTITION, class), root);
+                        prop_assert_eq!(trees.root(PARTITION, replication_factor), root);
                     }
                 }
             }
@@ -513,12 +518,12 @@ mod tests {
         let mut trees = MerkleTrees::default();
         trees.set_partitions(1);
         trees.next_request(0, 0);
-        trees.on_leaves(&[], true, class_of);
-        let last = merkle::FANOUT.pow(trees.depth() - 1) - 1;
-        assert!(trees.children(PARTITION, 1, trees.depth() - 1, last).is_some());
+        trees.on_leaves(&[], true, replication_factor_of);
+        let last_node_index = merkle::FANOUT.pow(trees.depth() - 1) - 1;
+        assert!(trees.children(PARTITION, 1, trees.depth() - 1, last_node_index).is_some());
         for (level, index) in [
             (0, 1),
-            (trees.depth() - 1, last + 1),
+            (trees.depth() - 1, last_node_index + 1),
             (trees.depth(), 0),
             (u32::MAX, 0),
             (0, u32::MAX),
@@ -536,9 +541,9 @@ mod tests {
         trees.on_scan_failed();
         assert_eq!(trees.next_request(0, 1000), None, "the retry is delayed");
         assert_eq!(trees.next_request(100, 1000), Some((Partition(0), None)));
-        trees.on_leaves(&[], true, class_of);
+        trees.on_leaves(&[], true, replication_factor_of);
         assert_eq!(trees.next_request(200, 1000), Some((Partition(1), None)));
-        trees.on_leaves(&[], true, class_of);
+        trees.on_leaves(&[], true, replication_factor_of);
         assert!(trees.all_built());
         assert_eq!(trees.next_request(500, 1000), None, "the round is over");
         assert_eq!(trees.next_request(1200, 1000), Some((Partition(0), None)));
@@ -555,9 +560,9 @@ mod tests {
             expiry: ItemExpiry::default(),
         };
         trees.next_request(0, 0);
-        trees.on_leaves(&[leaf(state(1))], true, class_of);
+        trees.on_leaves(&[leaf(state(1))], true, replication_factor_of);
         trees.next_request(1000, 0);
-        let result = trees.on_leaves(&[leaf(None)], true, class_of);
+        let result = trees.on_leaves(&[leaf(None)], true, replication_factor_of);
         let expected =
             TreeBuildResult { partition: PARTITION, corrupt_rows: 1, had_diverged: true };
         assert_eq!(result, Some(expected));

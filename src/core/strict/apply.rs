@@ -17,8 +17,8 @@ pub enum ApplyEffect<'e> {
     Nothing,
     /// The entry changed the rarely updated metadata in [`GroupState`], such as the membership.
     Metadata,
-    /// The store persists the items and deduplication records of these writes. The writes have
-    /// consecutive versions, starting at the given one.
+    /// The store must persist the items and deduplication records of these writes. The writes have
+    /// consecutive item versions, starting at the `Version` field.
     Writes(&'e [Arc<Write>], Version),
     /// The store persists the group's metadata, and deletes the listed items and the change records
     /// of the dropped table.
@@ -26,13 +26,13 @@ pub enum ApplyEffect<'e> {
 }
 
 impl<'e> ApplyEffect<'e> {
-    /// Returns the writes with their versions.
+    /// Returns each write of the applied entry with the item version assigned to the write.
     pub fn writes(self) -> impl Iterator<Item = (&'e Arc<Write>, Version)> {
-        let (writes, first) = match self {
+        let (writes, first_version) = match self {
             ApplyEffect::Nothing | ApplyEffect::Metadata | ApplyEffect::Drop(_) => (&[][..], 0),
-            ApplyEffect::Writes(writes, first) => (writes, first.0),
+            ApplyEffect::Writes(writes, first_version) => (writes, first_version.0),
         };
-        writes.iter().zip((first..).map(Version))
+        writes.iter().zip((first_version..).map(Version))
     }
 
     /// Returns true if the store has to persist the group's metadata.
@@ -47,12 +47,13 @@ impl<'e> ApplyEffect<'e> {
 impl GroupState {
     /// Applies the next committed entry. An entry that was already applied is ignored.
     ///
-    /// `missing` describes the data that this replica does not have. A witness, or a replica that
-    /// is deleting its rows before a snapshot transfer, tracks the state but stores no writes.
+    /// `missing_state` describes the data that this replica does not have. A witness, or a replica
+    /// that is deleting its rows before a snapshot transfer, tracks the group state but stores no
+    /// writes.
     pub fn apply<'e>(
         &mut self,
         entry: &'e Entry,
-        missing: Option<&MissingState>,
+        missing_state: Option<&MissingState>,
     ) -> ApplyEffect<'e> {
         if entry.index <= self.applied.0 {
             return ApplyEffect::Nothing;
@@ -63,7 +64,7 @@ impl GroupState {
             Command::Noop => ApplyEffect::Nothing,
             Command::Write(_) | Command::WriteBatch(_) => {
                 self.version_offset += entry.command.extra_versions();
-                if matches!(missing, Some(MissingState::Everything)) {
+                if matches!(missing_state, Some(MissingState::Everything)) {
                     ApplyEffect::Nothing
                 } else {
                     ApplyEffect::Writes(entry.command.writes(), version)
@@ -89,11 +90,11 @@ impl GroupState {
                 self.derivations.insert(active.derivation.table, active.clone());
                 ApplyEffect::Metadata
             }
-            Command::DropTable(dropped) => {
-                self.tracked_tables.remove(&dropped.table);
-                self.derivations.remove(&dropped.table);
-                self.dropped_tables.record(dropped);
-                ApplyEffect::Drop(dropped)
+            Command::DropTable(table_drop) => {
+                self.tracked_tables.remove(&table_drop.table);
+                self.derivations.remove(&table_drop.table);
+                self.dropped_tables.record(table_drop);
+                ApplyEffect::Drop(table_drop)
             }
         }
     }

@@ -19,12 +19,13 @@ use crate::request::{Item, MAX_DEDUP_VALUE_BYTES, WriteOutcome};
 /// first response.
 pub(super) fn evaluate(
     edit: &[u8],
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> (WriteOutcome, Change, Option<Item>) {
-    let stored = current.item.map(|item| &item.value[..]);
-    let now_us = current.now_us;
-    // The edit is opaque to message validation, and evaluating it changes no state. A panic therefore only
-    // rejects the request. Otherwise its retries would stop one leader after the other.
+    let stored = context.item.map(|item| &item.value[..]);
+    let now_us = context.now_us;
+    // Turn a panic during evaluation into a rejection; otherwise retries of a malformed write would
+    // crash one leader after another. Message validation does not inspect the encoded write, and
+    // evaluation changes no state.
     let result = catch_unwind(|| item_write::execute(edit, stored, now_us));
     let result = result.unwrap_or_else(|_| {
         ItemWriteOutcome::Rejected("the write could not be evaluated".to_owned())
@@ -34,11 +35,11 @@ pub(super) fn evaluate(
             (new_state, return_values.map(Bytes::from))
         }
         ItemWriteOutcome::ConditionFailed => {
-            let version = current.item.map(|item| item.version);
+            let version = context.item.map(|item| item.version);
             return (
                 WriteOutcome::ConditionFailed { version },
                 Change::Keep,
-                current.item.cloned(),
+                context.item.cloned(),
             );
         }
         ItemWriteOutcome::Rejected(reason) => {
@@ -56,7 +57,7 @@ pub(super) fn evaluate(
             state: None,
         },
     };
-    let (version, content_type) = (current.next_version, "".into());
+    let (version, content_type) = (context.next_version, "".into());
     match return_values {
         Some(value) if value.len() <= MAX_DEDUP_VALUE_BYTES => {
             let outcome = WriteOutcome::OperationApplied { version, value, content_type };

@@ -106,8 +106,8 @@ impl Command {
         }
     }
 
-    /// Returns how much the command increases the version offset. Each write after the first uses
-    /// one extra version.
+    /// Returns how much the command increases the offset between log indexes and item versions: one
+    /// for each write after the first.
     pub fn extra_versions(&self) -> u64 {
         (self.writes().len() as u64).saturating_sub(1)
     }
@@ -158,8 +158,8 @@ pub enum Command {
     ExpireResponses { before_us: u64 },
     /// Starts recording which items of this table change, for the change feed.
     TrackChanges(TableId),
-    /// Increases the offset between log indexes and item versions, because a restored item has a
-    /// version that the group has not reached.
+    /// Increases the offset between log indexes and item versions, so that later writes get higher
+    /// versions than an item restored from a backup.
     BumpVersions { offset: u64 },
     /// Atomic writes with consecutive versions: a single-group transaction, or a write with its
     /// history and index rows.
@@ -223,8 +223,8 @@ impl Write {
         (self.dedup_record.sent_us != 0).then_some(&self.dedup_record)
     }
 
-    /// Returns the item after this write at `version`: `Some(None)` if it is deleted, and `None` if
-    /// it is unchanged.
+    /// Returns the item after this write, with item version `version`. Returns `Some(None)` if the
+    /// write deletes the item, and `None` if the write leaves the item unchanged.
     pub fn resulting_item(&self, version: Version) -> Option<Option<Item>> {
         match &self.change {
             Change::Keep => None,

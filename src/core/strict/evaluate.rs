@@ -23,8 +23,8 @@ use crate::transactions::{TransactionRecord, TransactionStep, participant};
 /// Longer than clients keep retrying.
 pub const DEDUP_RETENTION_US: u64 = 10 * 60 * 1_000_000;
 
-/// How far versions may be ahead of the clock, in microseconds. Versions start at the bootstrap
-/// timestamp, and clocks may be wrong.
+/// How far a restored item's version may exceed the wall-clock time, in microseconds. Item versions
+/// count up from the cluster's bootstrap timestamp; the margin allows for clock error.
 pub const MAX_VERSION_LEAD_US: u64 = 3_600 * 1_000_000;
 
 /// The leader's state against which a request is evaluated.
@@ -66,7 +66,8 @@ pub enum OperationResult {
         /// The data type's internal state, if it differs from the value.
         state: Option<Bytes>,
     },
-    /// The data type rejected the operation. `is_invalid` means that it would do so in any state.
+    /// The data type module rejected the operation. `is_invalid` is true if the operation would be
+    /// rejected whatever the item's state.
     Rejected { reason: Arc<str>, is_invalid: bool },
     /// The module failed or could not be run.
     Failed(Rejection),
@@ -83,7 +84,8 @@ pub enum Evaluation {
     Respond(Response),
     /// The table's data type module must first run the operation on the current item.
     RunOperation,
-    /// The group must first raise its versions above this version of a restored item.
+    /// The Raft group must first raise its next item version above the given version, which belongs
+    /// to an item being restored.
     NeedsVersionBump(Version),
     /// The item has expired. The leader must log its deletion and then evaluate the request again.
     Expired,
@@ -97,37 +99,37 @@ pub enum Evaluation {
 }
 
 /// Evaluates a request and returns the leader's next step.
-pub fn evaluate(request: &Request, current: &EvaluationContext<'_>) -> Evaluation {
+pub fn evaluate(request: &Request, context: &EvaluationContext<'_>) -> Evaluation {
     let attempt = &request.attempt;
     let kind = &request.kind;
     if let RequestKind::TransactionStep(step) = kind
         && **step != TransactionStep::Read
     {
-        return participant::evaluate(request, step, current);
+        return participant::evaluate(request, step, context);
     }
     if let RequestKind::IndexTask(task) = kind {
-        return rows::evaluate(request, task, current);
+        return rows::evaluate(request, task, context);
     }
     if !kind.is_read()
-        && let Some(response) = deduplicate(attempt, current)
+        && let Some(response) = deduplicate(attempt, context)
     {
         return Evaluation::Respond(response);
     }
-    if let Some(intent) = current.item.and_then(WriteIntent::from_row)
+    if let Some(intent) = context.item.and_then(WriteIntent::from_row)
         && !is_planted(PlantedBug::WriteIgnoresIntent)
     {
         return Evaluation::BlockedByIntent(Box::new(intent));
     }
-    if current.is_expired {
-        return participant::expiry_prerequisite(request, current).unwrap_or(Evaluation::Expired);
+    if context.is_expired {
+        return participant::expiry_prerequisite(request, context).unwrap_or(Evaluation::Expired);
     }
     if let RequestKind::TransactionStep(step) = kind {
-        return participant::evaluate(request, step, current);
+        return participant::evaluate(request, step, context);
     }
     if kind.is_read() {
-        return Evaluation::Respond(Response::Item(current.item.cloned()));
+        return Evaluation::Respond(Response::Item(context.item.cloned()));
     }
-    let (outcome, change, returned_item) = match evaluate_write(kind, current) {
+    let (outcome, change, returned_item) = match evaluate_write(kind, context) {
         Ok(evaluated) => evaluated,
         Err(evaluation) => return *evaluation,
     };
@@ -144,8 +146,8 @@ pub fn evaluate(request: &Request, current: &EvaluationContext<'_>) -> Evaluatio
         write: Write {
             key: request.key.clone(),
             change,
-            written_at_us: current.now_us,
-            dedup_record: new_dedup_record(attempt, outcome, current.now_us),
+            written_at_us: context.now_us,
+            dedup_record: new_dedup_record(attempt, outcome, context.now_us),
         },
         returned_item,
     }
@@ -155,17 +157,18 @@ pub fn evaluate(request: &Request, current: &EvaluationContext<'_>) -> Evaluatio
 /// that the leader must take instead.
 fn evaluate_write(
     kind: &RequestKind,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Result<(WriteOutcome, Change, Option<Item>), Box<Evaluation>> {
-    let (outcome, change) = match (kind, failed_condition(kind.condition(), current.item)) {
-        (RequestKind::DynamoDbWrite(edit), _) => return Ok(edits::evaluate(edit, current)),
+    let (outcome, change) = match (kind, failed_condition(kind.condition(), context.item)) {
+        (RequestKind::DynamoDbWrite(edit), _) => return Ok(edits::evaluate(edit, context)),
         (_, Some(failure)) => (failure, Change::Keep),
-        (_, None) => compute_change(kind, current)?,
+        (_, None) => compute_change(kind, context)?,
     };
     let returned_item = match (kind, &outcome) {
-        // An unconditional check comes from a read-only transaction, which needs the item.
+        // Return the current item for a failed condition, and for an unconditional check, which is
+        // how a read-only transaction reads an item.
         (RequestKind::Check { condition: Condition::None }, _)
-        | (_, WriteOutcome::ConditionFailed { .. }) => current.item.cloned(),
+        | (_, WriteOutcome::ConditionFailed { .. }) => context.item.cloned(),
         (_, WriteOutcome::Done { version }) => operation_result_item(kind, *version, &change),
         _ => None,
     };
@@ -176,18 +179,18 @@ fn evaluate_write(
 /// take instead.
 fn compute_change(
     kind: &RequestKind,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Result<(WriteOutcome, Change), Box<Evaluation>> {
-    let before = current.item;
+    let before = context.item;
     match kind {
         RequestKind::Put { value, content_type, expiry, .. } => {
             let put = Change::Put {
                 value: value.clone(),
                 content_type: content_type.clone(),
-                expires_at_us: expiry.resolve(current.now_us, before),
+                expires_at_us: expiry.resolve(context.now_us, before),
                 state: None,
             };
-            Ok((success_outcome(current), put))
+            Ok((success_outcome(context), put))
         }
         RequestKind::ApplyOperation { expiry, .. } => {
             let base_version = before.map(|item| item.version);
@@ -195,22 +198,22 @@ fn compute_change(
                 module_run.base_version == base_version
                     || is_planted(PlantedBug::OperationOnStaleState)
             };
-            let module_run = current.module_run.filter(is_current);
+            let module_run = context.module_run.filter(is_current);
             evaluate_operation(
                 module_run.ok_or_else(|| Box::new(Evaluation::RunOperation))?,
                 *expiry,
-                current,
+                context,
             )
         }
         RequestKind::Restore { item, keeps_version } => {
-            evaluate_restore(item, *keeps_version, current)
+            evaluate_restore(item, *keeps_version, context)
         }
         RequestKind::Check { .. } => {
             let version = before.map_or(Version(0), |item| item.version);
             Ok((WriteOutcome::Done { version }, Change::Keep))
         }
         _ if before.is_none() => Ok((WriteOutcome::NotFound, Change::Keep)),
-        _ => Ok((success_outcome(current), Change::Delete)),
+        _ => Ok((success_outcome(context), Change::Delete)),
     }
 }
 
@@ -218,17 +221,18 @@ fn compute_change(
 fn evaluate_restore(
     item: &Item,
     keeps_version: bool,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Result<(WriteOutcome, Change), Box<Evaluation>> {
     let mut item = item.clone();
     if !keeps_version {
-        item.version = current.next_version;
-    } else if item.version >= current.next_version
-        && item.version.0 <= current.now_us + MAX_VERSION_LEAD_US
+        item.version = context.next_version;
+    } else if item.version >= context.next_version
+        && item.version.0 <= context.now_us + MAX_VERSION_LEAD_US
     {
-        // Without a version bump, the item's next write would get a lower version.
+        // Raise the group's item versions first: otherwise the item's next write would get a lower
+        // version than the restored one.
         return Err(Box::new(Evaluation::NeedsVersionBump(item.version)));
-    } else if item.version >= current.next_version {
+    } else if item.version >= context.next_version {
         let reason = format!(
             "version {} of the backup is ahead of this cluster's versions: the clocks were \
              behind when this cluster bootstrapped strict tables; restore it into another cluster",
@@ -245,7 +249,7 @@ fn evaluate_restore(
 fn evaluate_operation(
     module_run: &OperationRun,
     expiry: ExpiryPolicy,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Result<(WriteOutcome, Change), Box<Evaluation>> {
     match &module_run.result {
         OperationResult::Failed(rejection) => {
@@ -258,17 +262,17 @@ fn evaluate_operation(
         OperationResult::Item { value, content_type, state } => {
             let outcome = if value.len() <= MAX_DEDUP_VALUE_BYTES {
                 WriteOutcome::OperationApplied {
-                    version: current.next_version,
+                    version: context.next_version,
                     value: value.clone(),
                     content_type: content_type.clone(),
                 }
             } else {
-                success_outcome(current)
+                success_outcome(context)
             };
             let put = Change::Put {
                 value: value.clone(),
                 content_type: content_type.clone(),
-                expires_at_us: expiry.resolve(current.now_us, current.item),
+                expires_at_us: expiry.resolve(context.now_us, context.item),
                 state: state.clone(),
             };
             Ok((outcome, put))
@@ -299,17 +303,17 @@ fn operation_result_item(kind: &RequestKind, version: Version, change: &Change) 
 /// write may be executed.
 pub(super) fn deduplicate(
     attempt: &RequestAttempt,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Option<Response> {
-    if let Some(dedup_record) = current.dedup_record {
+    if let Some(dedup_record) = context.dedup_record {
         return Some(replay_response(attempt, dedup_record));
     }
     // A request without a timestamp is assumed to be as old as the retention period.
     let sent_us = match attempt.sent_us {
-        0 => current.now_us.saturating_sub(DEDUP_RETENTION_US),
+        0 => context.now_us.saturating_sub(DEDUP_RETENTION_US),
         sent_us => sent_us,
     };
-    let may_have_expired = sent_us < current.dedup_horizon_us;
+    let may_have_expired = sent_us < context.dedup_horizon_us;
     may_have_expired.then_some(Response::Rejected(Rejection::DedupRecordExpired))
 }
 
@@ -337,8 +341,8 @@ fn replay_response(attempt: &RequestAttempt, dedup_record: &DedupRecord) -> Resp
     Response::Written { outcome: dedup_record.outcome.clone(), returned_item: None }
 }
 
-fn success_outcome(current: &EvaluationContext<'_>) -> WriteOutcome {
-    WriteOutcome::Done { version: current.next_version }
+fn success_outcome(context: &EvaluationContext<'_>) -> WriteOutcome {
+    WriteOutcome::Done { version: context.next_version }
 }
 
 /// Returns the failure outcome if the condition does not hold, and `None` if it does.
@@ -465,15 +469,16 @@ mod tests {
             outcome: WriteOutcome::NotFound,
         };
         let evaluate_with = |dedup_record: &DedupRecord| {
-            let current =
+            let context =
                 EvaluationContext { dedup_record: Some(dedup_record), ..context_for(None) };
-            evaluate(&request(put(Condition::None), true), &current)
+            evaluate(&request(put(Condition::None), true), &context)
         };
-        let first = Response::Written { outcome: WriteOutcome::NotFound, returned_item: None };
-        assert_eq!(evaluate_with(&dedup_record), Evaluation::Respond(first));
+        let first_response =
+            Response::Written { outcome: WriteOutcome::NotFound, returned_item: None };
+        assert_eq!(evaluate_with(&dedup_record), Evaluation::Respond(first_response));
         dedup_record.digest = 8;
-        let reused = Response::Rejected(Rejection::IdempotencyKeyReused);
-        assert_eq!(evaluate_with(&dedup_record), Evaluation::Respond(reused));
+        let reuse_rejection = Response::Rejected(Rejection::IdempotencyKeyReused);
+        assert_eq!(evaluate_with(&dedup_record), Evaluation::Respond(reuse_rejection));
     }
 
     #[test]
@@ -494,10 +499,10 @@ mod tests {
     #[test]
     fn expired_item_is_deleted_before_evaluation() {
         let old = item(4);
-        let current = EvaluationContext { is_expired: true, ..context_for(Some(&old)) };
+        let context = EvaluationContext { is_expired: true, ..context_for(Some(&old)) };
         for kind in [RequestKind::Get, put(Condition::Absent)] {
             let request = request(kind, true);
-            assert_eq!(evaluate(&request, &current), Evaluation::Expired);
+            assert_eq!(evaluate(&request, &context), Evaluation::Expired);
         }
     }
 
@@ -512,9 +517,9 @@ mod tests {
         let evaluate_with = |base_version: u64, result: OperationResult, condition| {
             let base_version = Some(Version(base_version));
             let module_run = OperationRun { base_version, result };
-            let current =
+            let context =
                 EvaluationContext { module_run: Some(&module_run), ..context_for(Some(&old)) };
-            evaluate(&request(add(condition), true), &current)
+            evaluate(&request(add(condition), true), &context)
         };
         let result_of_length = |length: usize| OperationResult::Item {
             value: Bytes::from(vec![b'1'; length]),
@@ -529,10 +534,17 @@ mod tests {
             evaluate_with(3, result_of_length(1), Condition::None),
             Evaluation::RunOperation
         );
-        let done = evaluate_with(4, result_of_length(1), Condition::Exists);
-        assert!(matches!(done, Evaluation::Propose { returned_item: None, .. }), "{done:?}");
-        let long = evaluate_with(4, result_of_length(MAX_DEDUP_VALUE_BYTES + 1), Condition::Exists);
-        assert!(matches!(long, Evaluation::Propose { returned_item: Some(_), .. }), "{long:?}");
+        let short_value_evaluation = evaluate_with(4, result_of_length(1), Condition::Exists);
+        assert!(
+            matches!(short_value_evaluation, Evaluation::Propose { returned_item: None, .. }),
+            "{short_value_evaluation:?}"
+        );
+        let long_value_evaluation =
+            evaluate_with(4, result_of_length(MAX_DEDUP_VALUE_BYTES + 1), Condition::Exists);
+        assert!(
+            matches!(long_value_evaluation, Evaluation::Propose { returned_item: Some(_), .. }),
+            "{long_value_evaluation:?}"
+        );
         let condition_failed = evaluate_with(4, result_of_length(1), Condition::Absent);
         assert!(matches!(condition_failed, Evaluation::Respond(_)), "{condition_failed:?}");
         let rejected = OperationResult::Rejected { reason: "no".into(), is_invalid: false };

@@ -27,14 +27,14 @@ pub struct GroupRows<'r> {
 
 impl GroupRows<'_> {
     /// Stores the result of an applied entry. Changes are recorded for `tracked_tables` only.
-    pub fn store(&mut self, applied: ApplyEffect<'_>, tracked_tables: &TrackedTables) {
-        if let ApplyEffect::Drop(dropped) = applied {
-            for key in &dropped.keys {
+    pub fn store(&mut self, effect: ApplyEffect<'_>, tracked_tables: &TrackedTables) {
+        if let ApplyEffect::Drop(table_drop) = effect {
+            for key in &table_drop.keys {
                 self.set(key, None);
             }
-            self.change_records.remove_table(dropped.table);
+            self.change_records.remove_table(table_drop.table);
         }
-        for (write, version) in applied.writes() {
+        for (write, version) in effect.writes() {
             if let Some(item) = write.resulting_item(version) {
                 self.set(&write.key, item);
             }
@@ -94,7 +94,8 @@ impl ChangeRecords {
         self.0.values().cloned().collect()
     }
 
-    /// Merges change records from a snapshot, keeping local records that are newer.
+    /// Merges change records from a snapshot. For each item, keeps the record with the higher item
+    /// version.
     pub fn merge(&mut self, change_records: impl IntoIterator<Item = ChangeRecord>) {
         for record in change_records {
             let existing = self.0.get(&record.key);
@@ -136,14 +137,14 @@ impl ChangeRecords {
                 ChangeKind::Deleted => ItemAfterChange::Deleted,
                 ChangeKind::Expired => ItemAfterChange::Expired,
             };
-            let changed = ChangedItem {
+            let changed_item = ChangedItem {
                 key: record.key.clone(),
                 version: record.version,
                 changed_at_us: record.changed_at_us,
                 new_state,
             };
-            (cursor, bytes) = (changed.version, bytes + changed.size_bytes());
-            changes.push(changed);
+            (cursor, bytes) = (changed_item.version, bytes + changed_item.size_bytes());
+            changes.push(changed_item);
         }
         Some(ChangeBatch { changes, cursor: cursor.max(applied), is_caught_up: true })
     }

@@ -172,7 +172,8 @@ impl Operation {
     }
 }
 
-/// A write whose version some client observed, which fixes its position in the order.
+/// A write whose item version some client observed. The version fixes the write's position in the
+/// linearization.
 #[derive(Clone, Copy)]
 struct ObservedWrite<'a> {
     version: Version,
@@ -188,8 +189,7 @@ enum RegisterState {
     Absent,
     /// The item holds the value of the observed write with this index.
     Observed(usize),
-    /// The item holds a value that no client observed. Its version lies between those of two
-    /// observed writes.
+    /// The item holds a value that no client observed, written between two observed writes.
     Unobserved,
 }
 
@@ -198,7 +198,7 @@ enum RegisterState {
 struct SearchState {
     /// All completed operations before this position are linearized.
     first_pending: usize,
-    /// The positions after `first_pending` that are also linearized.
+    /// The positions of the completed operations after `first_pending` that are already linearized.
     linearized_later: BTreeSet<usize>,
     /// The index of the next observed write to linearize.
     next_write: usize,
@@ -210,12 +210,13 @@ struct SearchState {
 struct LinearizationSearch<'a> {
     operations: &'a [Operation],
     /// The indexes of the operations that got a response.
-    completed: Vec<usize>,
+    completed_operations: Vec<usize>,
     observed_writes: Vec<ObservedWrite<'a>>,
-    /// The indexes of the puts that got no response, by value. `deletions` lists such deletes.
-    puts: BTreeMap<&'a Bytes, Vec<usize>>,
-    deletions: Vec<usize>,
-    /// The indeterminate puts that are not required to explain the value of any read.
+    /// The indexes of the puts that got no response, grouped by the value written.
+    indeterminate_puts: BTreeMap<&'a Bytes, Vec<usize>>,
+    indeterminate_deletes: Vec<usize>,
+    /// The indexes of the puts that got no response and are not needed to explain the value of any
+    /// read.
     unread_puts: Vec<usize>,
 }
 
@@ -224,15 +225,15 @@ impl<'a> LinearizationSearch<'a> {
     fn new(operations: &'a [Operation]) -> Self {
         let mut observed_writes: Vec<ObservedWrite<'a>> = Vec::new();
         let mut observed_versions: BTreeMap<Version, Option<&Bytes>> = BTreeMap::new();
-        let mut puts: BTreeMap<&Bytes, Vec<usize>> = BTreeMap::new();
-        let (mut completed, mut deletions) = (Vec::new(), Vec::new());
+        let mut indeterminate_puts: BTreeMap<&Bytes, Vec<usize>> = BTreeMap::new();
+        let (mut completed_operations, mut indeterminate_deletes) = (Vec::new(), Vec::new());
         for (index, operation) in operations.iter().enumerate() {
             match (&operation.response, &operation.request) {
-                (Some(_), _) => completed.push(index),
+                (Some(_), _) => completed_operations.push(index),
                 (None, RegisterRequest::Put { value, .. }) => {
-                    puts.entry(value).or_default().push(index)
+                    indeterminate_puts.entry(value).or_default().push(index)
                 }
-                (None, RegisterRequest::Delete { .. }) => deletions.push(index),
+                (None, RegisterRequest::Delete { .. }) => indeterminate_deletes.push(index),
                 (None, RegisterRequest::Get) => {}
             }
             match &operation.response {
@@ -257,8 +258,8 @@ impl<'a> LinearizationSearch<'a> {
                 _ => {}
             }
         }
-        for step in &observed_writes {
-            observed_versions.remove(&step.version);
+        for observed_write in &observed_writes {
+            observed_versions.remove(&observed_write.version);
         }
         observed_writes.extend(
             observed_versions.into_iter().map(|(version, value)| ObservedWrite {
@@ -267,13 +268,20 @@ impl<'a> LinearizationSearch<'a> {
                 value,
             }),
         );
-        observed_writes.sort_by_key(|step| step.version);
+        observed_writes.sort_by_key(|observed_write| observed_write.version);
         let read_values: BTreeSet<&Bytes> =
-            observed_writes.iter().filter_map(|step| step.value).collect();
-        let unread_puts =
-            (puts.iter()).filter(|(value, puts)| puts.len() > 1 || !read_values.contains(*value));
+            observed_writes.iter().filter_map(|observed_write| observed_write.value).collect();
+        let unread_puts = (indeterminate_puts.iter())
+            .filter(|(value, puts)| puts.len() > 1 || !read_values.contains(*value));
         let unread_puts = unread_puts.flat_map(|(_, puts)| puts).copied().collect();
-        LinearizationSearch { operations, completed, observed_writes, puts, deletions, unread_puts }
+        LinearizationSearch {
+            operations,
+            completed_operations,
+            observed_writes,
+            indeterminate_puts,
+            indeterminate_deletes,
+            unread_puts,
+        }
     }
 
     fn is_linearizable(&self) -> bool {
@@ -287,7 +295,7 @@ impl<'a> LinearizationSearch<'a> {
         let mut visited = BTreeSet::new();
         while let Some(mut state) = stack.pop() {
             let earliest_completion = self.linearize_reads(&mut state);
-            if state.first_pending == self.completed.len() {
+            if state.first_pending == self.completed_operations.len() {
                 return true;
             }
             let stack_len = stack.len();
@@ -308,8 +316,10 @@ impl<'a> LinearizationSearch<'a> {
     fn linearize_reads(&self, state: &mut SearchState) -> u64 {
         loop {
             let mut earliest_completion = u64::MAX;
-            let mut matching = Vec::new();
-            for (position, index) in self.completed.iter().enumerate().skip(state.first_pending) {
+            let mut matching_positions = Vec::new();
+            for (position, index) in
+                self.completed_operations.iter().enumerate().skip(state.first_pending)
+            {
                 let operation = &self.operations[*index];
                 if operation.invoked_at > earliest_completion {
                     break;
@@ -320,16 +330,17 @@ impl<'a> LinearizationSearch<'a> {
                 earliest_completion =
                     earliest_completion.min(operation.completed_at().unwrap_or(u64::MAX));
                 if self.explains_response(state.register, operation) {
-                    matching.push(position);
+                    matching_positions.push(position);
                 }
             }
-            matching.retain(|position| {
-                self.operations[self.completed[*position]].invoked_at <= earliest_completion
+            matching_positions.retain(|position| {
+                self.operations[self.completed_operations[*position]].invoked_at
+                    <= earliest_completion
             });
-            if matching.is_empty() {
+            if matching_positions.is_empty() {
                 return earliest_completion;
             }
-            for position in matching {
+            for position in matching_positions {
                 state.mark_linearized(position);
             }
         }
@@ -337,7 +348,7 @@ impl<'a> LinearizationSearch<'a> {
 
     fn version(&self, register: RegisterState) -> Option<Version> {
         match register {
-            RegisterState::Observed(step) => Some(self.observed_writes[step].version),
+            RegisterState::Observed(write_index) => Some(self.observed_writes[write_index].version),
             RegisterState::Absent | RegisterState::Unobserved => None,
         }
     }
@@ -349,9 +360,9 @@ impl<'a> LinearizationSearch<'a> {
         match &operation.response {
             Some((_, RegisterResponse::Item(None))) => is_absent,
             Some((_, RegisterResponse::Item(Some((version, value))))) => match register {
-                RegisterState::Observed(step) => {
-                    self.observed_writes[step].version == *version
-                        && self.value(step) == Some(value)
+                RegisterState::Observed(write_index) => {
+                    self.observed_writes[write_index].version == *version
+                        && self.value(write_index) == Some(value)
                 }
                 _ => false,
             },
@@ -359,7 +370,7 @@ impl<'a> LinearizationSearch<'a> {
                 is_absent && matches!(operation.condition(), Condition::None | Condition::Absent)
             }
             Some((_, RegisterResponse::Write(WriteOutcome::ConditionFailed { version }))) => {
-                let is_known = is_absent || self.version(register).is_some();
+                let is_state_known = is_absent || self.version(register).is_some();
                 let condition_holds = match operation.condition() {
                     Condition::None => true,
                     Condition::Exists => !is_absent,
@@ -368,18 +379,18 @@ impl<'a> LinearizationSearch<'a> {
                         version.is_some_and(|candidate| versions.contains(&candidate))
                     }
                 };
-                is_known && *version == self.version(register) && !condition_holds
+                is_state_known && *version == self.version(register) && !condition_holds
             }
             _ => false,
         }
     }
 
     /// Returns the value of an observed write, or `None` if it is unknown.
-    fn value(&self, step: usize) -> Option<&Bytes> {
-        let step = self.observed_writes[step];
-        match step.writer.map(|writer| &self.operations[writer].request) {
+    fn value(&self, write: usize) -> Option<&Bytes> {
+        let write = self.observed_writes[write];
+        match write.writer.map(|writer| &self.operations[writer].request) {
             Some(RegisterRequest::Put { value, .. }) => Some(value),
-            _ => step.value,
+            _ => write.value,
         }
     }
 
@@ -421,13 +432,13 @@ impl<'a> LinearizationSearch<'a> {
         mut state: SearchState,
         earliest_completion: u64,
     ) -> Option<SearchState> {
-        let step = self.observed_writes.get(state.next_write)?;
+        let observed_write = self.observed_writes.get(state.next_write)?;
         let last = state.next_write.checked_sub(1).map(|last| self.observed_writes[last].version);
-        if last == Some(step.version) {
+        if last == Some(observed_write.version) {
             return None;
         }
         let mut is_put = true;
-        if let Some(writer) = step.writer {
+        if let Some(writer) = observed_write.writer {
             let operation = &self.operations[writer];
             if operation.invoked_at > earliest_completion
                 || !self.allows_write(state.register, state.next_write, operation)
@@ -435,14 +446,14 @@ impl<'a> LinearizationSearch<'a> {
                 return None;
             }
             is_put = matches!(operation.request, RegisterRequest::Put { .. });
-            let position = self.completed.partition_point(|index| *index < writer);
+            let position = self.completed_operations.partition_point(|index| *index < writer);
             state.mark_linearized(position);
         } else {
-            let writer = match step.value {
+            let writer = match observed_write.value {
                 Some(value) => self.choose_indeterminate_write(
                     &state,
                     earliest_completion,
-                    self.puts.get(value)?,
+                    self.indeterminate_puts.get(value)?,
                 )?,
                 None => {
                     self.choose_indeterminate_write(&state, earliest_completion, &self.unread_puts)?
@@ -473,39 +484,42 @@ impl<'a> LinearizationSearch<'a> {
         if state.register != RegisterState::Absent
             && ((is_blocked && is_allowed(RegisterState::Absent))
                 || self.expects_absent_item(state, earliest_completion))
-            && let Some(deletion) =
-                self.choose_indeterminate_write(state, earliest_completion, &self.deletions)
+            && let Some(deletion) = self.choose_indeterminate_write(
+                state,
+                earliest_completion,
+                &self.indeterminate_deletes,
+            )
         {
-            let mut after = state.clone();
-            after.register = RegisterState::Absent;
-            after.used_indeterminate.insert(deletion);
-            stack.push(after);
+            let mut next_state = state.clone();
+            next_state.register = RegisterState::Absent;
+            next_state.used_indeterminate.insert(deletion);
+            stack.push(next_state);
         }
-        // A put that is the only candidate for the next observed write cannot also precede that
-        // write.
-        let is_free = |put: &&usize| writers.len() > 1 || !writers.contains(put);
-        let puts = self.unread_puts.iter().filter(is_free);
+        // Exclude a put that is the only candidate for the next observed write: that put cannot
+        // also precede the write.
+        let can_precede_next_write = |put: &&usize| writers.len() > 1 || !writers.contains(put);
+        let puts = self.unread_puts.iter().filter(can_precede_next_write);
         if is_blocked
             && is_allowed(RegisterState::Unobserved)
             && let Some(put) = self.choose_indeterminate_write(state, earliest_completion, puts)
         {
-            let mut after = state.clone();
-            after.register = RegisterState::Unobserved;
-            after.used_indeterminate.insert(put);
-            stack.push(after);
+            let mut next_state = state.clone();
+            next_state.register = RegisterState::Unobserved;
+            next_state.used_indeterminate.insert(put);
+            stack.push(next_state);
         }
     }
 
     /// Returns the operations that could have produced the next observed write.
     fn next_writers(&self, state: &SearchState, earliest_completion: u64) -> Vec<usize> {
-        let Some(step) = self.observed_writes.get(state.next_write) else {
+        let Some(observed_write) = self.observed_writes.get(state.next_write) else {
             return Vec::new();
         };
-        if let Some(writer) = step.writer {
+        if let Some(writer) = observed_write.writer {
             return vec![writer];
         }
-        let puts: Vec<&usize> = match step.value {
-            Some(value) => self.puts.get(value).into_iter().flatten().collect(),
+        let puts: Vec<&usize> = match observed_write.value {
+            Some(value) => self.indeterminate_puts.get(value).into_iter().flatten().collect(),
             None => self.unread_puts.iter().collect(),
         };
         let is_candidate = |put: &&usize| {
@@ -517,7 +531,7 @@ impl<'a> LinearizationSearch<'a> {
 
     /// Returns true if an operation that can be linearized next found the item absent.
     fn expects_absent_item(&self, state: &SearchState, earliest_completion: u64) -> bool {
-        let remaining = self.completed.iter().enumerate().skip(state.first_pending);
+        let remaining = self.completed_operations.iter().enumerate().skip(state.first_pending);
         remaining
             .map(|(position, index)| (position, &self.operations[*index]))
             .take_while(|(_, operation)| operation.invoked_at <= earliest_completion)
@@ -527,8 +541,8 @@ impl<'a> LinearizationSearch<'a> {
             })
     }
 
-    /// Picks the indeterminate write with the strictest condition among those that can be next.
-    /// Returns `None` if none can.
+    /// Picks the write with the strictest precondition among the unanswered writes that can be
+    /// linearized next. Returns `None` if there is no such write.
     fn choose_indeterminate_write<'b>(
         &self,
         state: &SearchState,

@@ -262,7 +262,8 @@ pub enum ChangeQueryStart {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct ChangeBatch {
     pub changes: Vec<ChangedItem>,
-    /// The group version up to which all changes have been returned.
+    /// The position in the Raft group's version sequence up to which all changes have been
+    /// returned.
     pub cursor: Version,
     /// True if no further changes are available.
     pub is_caught_up: bool,
@@ -279,7 +280,8 @@ impl ChangeBatch {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct ChangedItem {
     pub key: ItemKey,
-    /// The group version of the item's latest change. A restored item's own version may differ.
+    /// The version that the Raft group assigned to the item's latest change. An item restored from
+    /// a backup may have a different item version.
     pub version: Version,
     /// The time of the change, in microseconds since the Unix epoch.
     pub changed_at_us: u64,
@@ -353,7 +355,7 @@ pub struct Item {
 /// The outcome of a write, which is stored in the request's deduplication record.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum WriteOutcome {
-    /// The write succeeded at this version. A delete also gets a version.
+    /// The write succeeded and was assigned this item version. A delete also gets a version.
     Done { version: Version },
     /// The precondition failed. `version` is the item's version, or `None` if it did not exist.
     ConditionFailed { version: Option<Version> },
@@ -363,8 +365,8 @@ pub enum WriteOutcome {
     /// [`MAX_DEDUP_VALUE_BYTES`] the outcome is `Done`, and only the first response includes the
     /// value.
     OperationApplied { version: Version, value: Bytes, content_type: Arc<str> },
-    /// The table's data type rejected the operation. `is_invalid` means that it would do so in any
-    /// state.
+    /// The table's data type module rejected the operation. `is_invalid` is true if the operation
+    /// would be rejected whatever the item's state.
     OperationRejected { reason: Arc<str>, is_invalid: bool },
 }
 

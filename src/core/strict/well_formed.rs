@@ -15,8 +15,9 @@ use crate::request::{RequestKind, Response};
 use crate::storage::GroupState;
 use crate::transactions::{REQUEST_IDS_PER_ATTEMPT, StatusRequester, TransactionStep};
 
-/// The largest log index, term, ballot, version offset, clock reading or timeout that a peer may send.
-/// It is 36,000 years in microseconds, and the sum of several such numbers still fits into an `i64`.
+/// The largest log index, term, ballot, version offset, clock reading or timeout that a peer may
+/// send. As microseconds this is 36,000 years, and the sum of several such numbers still fits into
+/// an `i64`.
 const MAX_PEER_NUMBER: u64 = 1 << 60;
 
 /// The longest list of members that a peer may send. Real groups are far smaller, and computing a quorum
@@ -84,8 +85,9 @@ impl RequestKind {
 }
 
 impl Response {
-    /// Returns true if this is a kind of response that the request can have. The groups deliver no other
-    /// response to a client, so callers may rely on its kind and on the length of a transaction's result.
+    /// Returns true if this response variant is valid for a request of this kind. Clients only get
+    /// responses that pass this check, so callers may rely on the variant and on the length of a
+    /// transaction's result.
     pub(crate) fn matches(&self, kind: &RequestKind) -> bool {
         if matches!(self, Response::Rejected(_)) {
             return true;
@@ -127,13 +129,13 @@ impl Response {
     }
 
     /// Returns true for a rejection, or for a transaction's result with one single-item response per part.
-    pub(crate) fn matches_transaction(&self, parts: usize) -> bool {
+    pub(crate) fn matches_transaction(&self, part_count: usize) -> bool {
         let Response::Transaction { responses, .. } = self else {
             return matches!(self, Response::Rejected(_));
         };
-        let is_single = |response: &Response| {
+        let is_single_item_response = |response: &Response| {
             matches!(response, Response::Item(_) | Response::Written { .. } | Response::Rejected(_))
         };
-        responses.len() == parts && responses.iter().flatten().all(is_single)
+        responses.len() == part_count && responses.iter().flatten().all(is_single_item_response)
     }
 }

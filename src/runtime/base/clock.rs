@@ -20,14 +20,14 @@ pub trait Clock: Send + Sync {
 
 /// A [`Clock`] backed by the operating system.
 pub struct SystemClock {
-    started: Instant,
+    started_at: Instant,
 }
 
 impl SystemClock {
     /// Creates a clock whose monotonic time starts at zero.
     #[allow(clippy::disallowed_methods)]
     pub fn new() -> Self {
-        SystemClock { started: Instant::now() }
+        SystemClock { started_at: Instant::now() }
     }
 }
 
@@ -40,10 +40,10 @@ impl Default for SystemClock {
 impl Clock for SystemClock {
     #[allow(clippy::disallowed_methods)]
     fn now(&self) -> Now {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Now {
-            wall_us: u64::try_from(wall.as_micros()).unwrap_or(u64::MAX),
-            monotonic_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            wall_us: u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX),
+            monotonic_ms: u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
         }
     }
 }
@@ -52,14 +52,14 @@ impl Clock for SystemClock {
 /// Copies share the start time.
 #[derive(Clone, Copy, Debug)]
 pub struct Stopwatch {
-    started: Instant,
+    started_at: Instant,
 }
 
 impl Stopwatch {
     /// Starts a new stopwatch.
     #[allow(clippy::disallowed_methods)]
     pub fn start() -> Self {
-        Stopwatch { started: Instant::now() }
+        Stopwatch { started_at: Instant::now() }
     }
 
     /// Returns the elapsed time in milliseconds.
@@ -69,7 +69,7 @@ impl Stopwatch {
 
     /// Returns the elapsed time in nanoseconds.
     pub fn elapsed_ns(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 }
 

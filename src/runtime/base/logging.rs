@@ -70,11 +70,11 @@ impl Write for QueueWriter {
     }
 }
 
-fn dropped_as_text(lines: u64) -> String {
+fn dropped_lines_text_notice(lines: u64) -> String {
     format!("kinfold: {lines} lines are missing here, because the log consumer stopped reading\n")
 }
 
-fn dropped_as_json(lines: u64) -> String {
+fn dropped_lines_json_notice(lines: u64) -> String {
     let message = "lines are missing here, because the log consumer stopped reading";
     let line = serde_json::json!({"level": "WARN", "message": message, "lines": lines});
     format!("{line}\n")
@@ -101,9 +101,9 @@ fn expand_crate_targets(filter: &str) -> String {
     })
 }
 
-/// Validates one filter directive. A bare word must be a log level; otherwise the error is the
-/// directive to use instead. `tracing-subscriber` would treat an unknown word as a target and
-/// suppress all other output, including errors.
+/// Normalizes one log filter directive. Returns `Err` with a replacement directive if a bare word
+/// is not a log level, because `tracing-subscriber` would treat the word as a target and suppress
+/// all other output, including errors.
 fn normalize_directive(directive: &str) -> Result<&str, &'static str> {
     const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
     let word = directive.trim();
@@ -132,8 +132,8 @@ pub fn filter_warning(filter: &str) -> Option<String> {
 }
 
 fn parse(filter: &str) -> Result<EnvFilter, LoggingError> {
-    let parsed = EnvFilter::builder().parse(expand_crate_targets(&normalize_levels(filter)));
-    parsed.map_err(|source| LoggingError::BadFilter { filter: filter.to_owned(), source })
+    let env_filter = EnvFilter::builder().parse(expand_crate_targets(&normalize_levels(filter)));
+    env_filter.map_err(|source| LoggingError::BadFilter { filter: filter.to_owned(), source })
 }
 
 /// Checks that `filter` is a valid log filter.
@@ -143,9 +143,9 @@ pub fn validate_filter(filter: &str) -> Result<(), LoggingError> {
 
 /// Replaces the active log filter.
 pub fn reload_filter(filter: &str) -> Result<(), LoggingError> {
-    let parsed = parse(filter)?;
+    let env_filter = parse(filter)?;
     match FILTER_RELOADER.get() {
-        Some(reload_filter) => reload_filter(parsed),
+        Some(reload_filter) => reload_filter(env_filter),
         None => Err(LoggingError::NotInitialized),
     }
 }
@@ -153,17 +153,17 @@ pub fn reload_filter(filter: &str) -> Result<(), LoggingError> {
 /// Initializes logging for the process. Fails if called twice.
 pub fn init(filter: &str, format: LogFormat) -> Result<(), LoggingError> {
     let env_filter = parse(filter)?;
-    // Duplicate the stderr descriptor. The standard library locks its handle during a write, so a
-    // stalled log consumer would block every other thread that uses it.
+    // Write to a duplicate of the stderr descriptor. The standard library locks stderr during a
+    // write, so a stalled log consumer would otherwise block every thread that uses stderr.
     let stderr = io::stderr().as_fd().try_clone_to_owned();
     let format_dropped = match format {
-        LogFormat::Text => dropped_as_text,
-        LogFormat::Json => dropped_as_json,
+        LogFormat::Text => dropped_lines_text_notice,
+        LogFormat::Json => dropped_lines_json_notice,
     };
-    let lines = stderr
+    let log_queue = stderr
         .and_then(|stderr| LogQueue::start(File::from(stderr), format_dropped))
         .map_err(LoggingError::WriterStartFailed)?;
-    let writer = lines.clone();
+    let writer = log_queue.clone();
     let builder = tracing_subscriber::fmt()
         .with_env_filter(env_filter)
         .with_writer(move || QueueWriter(writer.clone()))
@@ -194,11 +194,11 @@ pub fn init(filter: &str, format: LogFormat) -> Result<(), LoggingError> {
     if FILTER_RELOADER.set(reload_filter).is_err() {
         return Err(LoggingError::AlreadyInitialized);
     }
-    if LOG_QUEUE.set(lines).is_err() {
+    if LOG_QUEUE.set(log_queue).is_err() {
         return Err(LoggingError::AlreadyInitialized);
     }
-    // The default panic hook writes directly to stderr and would block on a stalled log consumer.
-    // Tests keep the default hook.
+    // Log panics through the queue, because the default panic hook would block on a stalled log
+    // consumer. Tests keep the default hook.
     if cfg!(not(test)) {
         std::panic::set_hook(Box::new(log_panic));
     }
@@ -213,7 +213,7 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 
 /// Returns the number of log lines dropped because stderr was blocked or closed.
 pub fn dropped_lines() -> u64 {
-    LOG_QUEUE.get().map_or(0, |lines| lines.dropped())
+    LOG_QUEUE.get().map_or(0, |log_queue| log_queue.dropped_lines())
 }
 
 /// Writes a plain line to stderr, such as a CLI error or an exit reason. If logging is initialized,
@@ -221,19 +221,19 @@ pub fn dropped_lines() -> u64 {
 pub fn print_to_stderr(line: &str) {
     let line = format!("{line}\n");
     match LOG_QUEUE.get() {
-        Some(lines) => {
-            lines.push(line.as_bytes());
-            lines.flush(EXIT_FLUSH_TIMEOUT);
+        Some(log_queue) => {
+            log_queue.push(line.as_bytes());
+            log_queue.flush(EXIT_FLUSH_TIMEOUT);
         }
-        // A failure to write to stderr cannot be reported anywhere.
+        // Ignore write errors: there is nowhere left to report them.
         None => drop(io::stderr().write_all(line.as_bytes())),
     }
 }
 
 /// Waits briefly for queued log lines to be written. Call this before the process exits.
 pub fn flush() {
-    if let Some(lines) = LOG_QUEUE.get() {
-        lines.flush(EXIT_FLUSH_TIMEOUT);
+    if let Some(log_queue) = LOG_QUEUE.get() {
+        log_queue.flush(EXIT_FLUSH_TIMEOUT);
     }
 }
 
@@ -276,8 +276,9 @@ mod tests {
 
     #[test]
     fn dropped_lines_notice_matches_log_format() {
-        assert!(dropped_as_text(7).starts_with("kinfold: 7 lines"));
-        let line: serde_json::Value = serde_json::from_str(&dropped_as_json(7)).expect("JSON");
+        assert!(dropped_lines_text_notice(7).starts_with("kinfold: 7 lines"));
+        let line: serde_json::Value =
+            serde_json::from_str(&dropped_lines_json_notice(7)).expect("JSON");
         assert_eq!(line["lines"], 7);
     }
 }

@@ -74,7 +74,7 @@ fn permission_advice(reason: &io::Error) -> &'static str {
     }
 }
 
-/// The cluster secrets, in file order. The first is used when only one can be.
+/// The cluster secrets, in file order. Operations that need a single secret use the first.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets(Vec<[u8; 32]>);
 
@@ -97,8 +97,8 @@ impl Secrets {
 
     /// Reads the secrets from a file.
     pub fn read(path: &Path) -> Result<Self, SecretError> {
-        let unreadable = |reason| SecretError::Unreadable { path: path.to_owned(), reason };
-        let metadata = std::fs::metadata(path).map_err(unreadable)?;
+        let unreadable_error = |reason| SecretError::Unreadable { path: path.to_owned(), reason };
+        let metadata = std::fs::metadata(path).map_err(unreadable_error)?;
         // Allow group access to a root-owned file, because Kubernetes and systemd provide secrets
         // that way.
         let is_root_owned = metadata.uid() == 0;
@@ -109,8 +109,9 @@ impl Secrets {
         if metadata.len() > MAX_FILE_BYTES {
             return Err(SecretError::TooMany { path: path.to_owned() });
         }
-        let bytes = std::fs::read(path).map_err(unreadable)?;
-        let text = text::as_utf8(&bytes).map_err(|error| unreadable(io::Error::other(error)))?;
+        let bytes = std::fs::read(path).map_err(unreadable_error)?;
+        let text =
+            text::as_utf8(&bytes).map_err(|error| unreadable_error(io::Error::other(error)))?;
         Self::parse(path, &String::from_utf8_lossy(&text))
     }
 
@@ -174,11 +175,12 @@ impl Secrets {
         signatures: &[impl AsRef<[u8]>],
     ) -> Option<Secrets> {
         let is_signer = |secret: &&[u8; 32]| {
-            let verifies = |signature: &[u8]| mac(secret, parts).verify_slice(signature).is_ok();
-            signatures.iter().any(|signature| verifies(signature.as_ref()))
+            let is_valid_signature =
+                |signature: &[u8]| mac(secret, parts).verify_slice(signature).is_ok();
+            signatures.iter().any(|signature| is_valid_signature(signature.as_ref()))
         };
-        let found = self.0.iter().find(is_signer);
-        found.map(|secret| Secrets(vec![*secret]))
+        let signing_secret = self.0.iter().find(is_signer);
+        signing_secret.map(|secret| Secrets(vec![*secret]))
     }
 
     /// Returns true if this set contains every secret in `others`.
@@ -267,9 +269,9 @@ mod tests {
         {
             let permissions = std::fs::Permissions::from_mode(mode);
             std::fs::set_permissions(&path, permissions).expect("set permissions");
-            let read = Secrets::read(&path);
-            assert_eq!(read.is_ok(), is_accepted, "{mode:o}");
-            if let Err(error) = read {
+            let read_result = Secrets::read(&path);
+            assert_eq!(read_result.is_ok(), is_accepted, "{mode:o}");
+            if let Err(error) = read_result {
                 // A root-owned file may be a read-only mount, so the error suggests a mount mode.
                 let message = error.to_string();
                 assert_eq!(message.contains("mode 0440"), is_root, "{message}");
@@ -282,9 +284,9 @@ mod tests {
     /// one. Each step is applied to the nodes in any order.
     #[test]
     fn nodes_authenticate_throughout_secret_rotation() {
-        let rounds = [&[1][..], &[1, 2], &[2, 1], &[2]].map(secrets);
+        let rotation_stages = [&[1][..], &[1, 2], &[2, 1], &[2]].map(secrets);
         let parts: [&[u8]; 1] = [b"x"];
-        for nodes in rounds.windows(2) {
+        for nodes in rotation_stages.windows(2) {
             for (signer, verifier) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
                 let mut signatures = signer.sign(&parts).into_iter();
                 assert!(signatures.any(|signature| verifier.verify(&parts, &signature)));
@@ -295,15 +297,20 @@ mod tests {
     #[test]
     fn any_common_secret_verifies() {
         let parts: [&[u8]; 2] = [b"ab", b"c"];
-        let (old, both, new) = (secrets(&[1]), secrets(&[2, 1]), secrets(&[2]));
-        for (signer, verifier) in [(&old, &both), (&both, &new), (&both, &old), (&new, &both)] {
+        let (old_secrets, both_secrets, new) = (secrets(&[1]), secrets(&[2, 1]), secrets(&[2]));
+        for (signer, verifier) in [
+            (&old_secrets, &both_secrets),
+            (&both_secrets, &new),
+            (&both_secrets, &old_secrets),
+            (&new, &both_secrets),
+        ] {
             let mut signatures = signer.sign(&parts).into_iter();
             assert!(signatures.any(|signature| verifier.verify(&parts, &signature)));
         }
-        let signature = old.sign(&parts)[0];
+        let signature = old_secrets.sign(&parts)[0];
         assert!(!new.verify(&parts, &signature));
         // The same bytes split into different parts must not verify.
-        assert!(!old.verify(&[b"a", b"bc"], &signature));
-        assert!(!old.verify(&parts, &signature[..31]));
+        assert!(!old_secrets.verify(&[b"a", b"bc"], &signature));
+        assert!(!old_secrets.verify(&parts, &signature[..31]));
     }
 }

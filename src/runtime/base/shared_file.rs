@@ -28,7 +28,7 @@ fn open_files() -> MutexGuard<'static, BTreeMap<FileId, Arc<File>>> {
     OPEN_FILES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn id(metadata: &Metadata) -> FileId {
+fn file_id(metadata: &Metadata) -> FileId {
     (metadata.dev(), metadata.ino())
 }
 
@@ -47,11 +47,11 @@ impl SharedFile {
         let mut open = open_files();
         // Reuse the existing descriptor, because closing a second one would release the file's
         // locks.
-        if let Some(file) = open.get(&id(&std::fs::metadata(path)?)) {
-            return Ok(SharedFile::new(id(&file.metadata()?), file));
+        if let Some(file) = open.get(&file_id(&std::fs::metadata(path)?)) {
+            return Ok(SharedFile::new(file_id(&file.metadata()?), file));
         }
         let file = Arc::new(File::open(path)?);
-        let id = id(&file.metadata()?);
+        let id = file_id(&file.metadata()?);
         // The path may have been replaced concurrently by a file that is already open. Leak the
         // duplicate descriptor, because closing it would release the locks.
         let file = match open.get(&id) {
@@ -68,11 +68,11 @@ impl SharedFile {
     pub fn open_or_create(path: &Path, mode: u32) -> io::Result<Self> {
         match SharedFile::open(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            opened => return opened,
+            open_result => return open_result,
         }
         let mut options = OpenOptions::new();
-        let created = options.write(true).create_new(true).mode(mode).open(path);
-        match created {
+        let create_result = options.write(true).create_new(true).mode(mode).open(path);
+        match create_result {
             // A new file has no locks yet, so it is safe to close this descriptor.
             Ok(_) => SharedFile::open(path),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => SharedFile::open(path),
@@ -95,11 +95,11 @@ impl Deref for SharedFile {
 
 impl Drop for SharedFile {
     fn drop(&mut self) {
-        let mut open = open_files();
+        let mut files = open_files();
         drop(self.file.take());
-        let is_last = open.get(&self.id).is_some_and(|file| Arc::strong_count(file) == 1);
+        let is_last = files.get(&self.id).is_some_and(|file| Arc::strong_count(file) == 1);
         if is_last {
-            open.remove(&self.id);
+            files.remove(&self.id);
         }
     }
 }

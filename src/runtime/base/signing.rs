@@ -44,13 +44,18 @@ pub enum SignatureError {
 }
 
 impl SignableRequest<'_> {
-    fn with_hmac_input<T>(&self, at_us: u64, nonce: &Nonce, f: impl FnOnce(&[&[u8]]) -> T) -> T {
+    fn with_hmac_input<T>(
+        &self,
+        signed_at_us: u64,
+        nonce: &Nonce,
+        f: impl FnOnce(&[&[u8]]) -> T,
+    ) -> T {
         let body = Sha256::digest(self.body);
         f(&[
             b"kinfold request",
             self.method.as_bytes(),
             self.path.as_bytes(),
-            &at_us.to_be_bytes(),
+            &signed_at_us.to_be_bytes(),
             nonce,
             &body,
         ])
@@ -72,16 +77,20 @@ impl SignableRequest<'_> {
     ) -> Result<Nonce, SignatureError> {
         let parse_header = || {
             let mut parts = header.strip_prefix(AUTH_SCHEME)?.trim().splitn(3, '.');
-            let at_us: u64 = parts.next()?.parse().ok()?;
+            let signed_at_us: u64 = parts.next()?.parse().ok()?;
             let nonce = HEXLOWER.decode(parts.next()?.as_bytes()).ok()?;
             let signature = HEXLOWER.decode(parts.next()?.as_bytes()).ok()?;
-            Some((at_us, Nonce::try_from(nonce).ok()?, signature))
+            Some((signed_at_us, Nonce::try_from(nonce).ok()?, signature))
         };
-        let (at_us, nonce, signature) = parse_header().ok_or(SignatureError::Malformed)?;
-        if !self.with_hmac_input(at_us, &nonce, |parts| secrets.verify(parts, &signature)) {
+        let (signed_at_us, nonce, signature) = parse_header().ok_or(SignatureError::Malformed)?;
+        if !self.with_hmac_input(signed_at_us, &nonce, |parts| secrets.verify(parts, &signature)) {
             return Err(SignatureError::Mismatch);
         }
-        if at_us.abs_diff(now_us) > MAX_AGE_US { Err(SignatureError::Expired) } else { Ok(nonce) }
+        if signed_at_us.abs_diff(now_us) > MAX_AGE_US {
+            Err(SignatureError::Expired)
+        } else {
+            Ok(nonce)
+        }
     }
 }
 
@@ -95,23 +104,27 @@ mod tests {
         let request = SignableRequest { method: "POST", path: "/v1/access/keys?a=b", body: b"{}" };
         let now_us = 1_700_000_000_000_000;
         let header = request.sign(&secrets, now_us, &[7; 16]);
-        let verify = |request: SignableRequest<'_>, at_us| request.verify(&secrets, at_us, &header);
+        let verify = |request: SignableRequest<'_>, verified_at_us| {
+            request.verify(&secrets, verified_at_us, &header)
+        };
         assert_eq!(verify(request, now_us + MAX_AGE_US), Ok([7; 16]));
         for skewed_us in [now_us + MAX_AGE_US + 1, now_us - MAX_AGE_US - 1] {
             assert_eq!(verify(request, skewed_us), Err(SignatureError::Expired));
         }
-        for tampered in [
+        for tampered_request in [
             SignableRequest { method: "PUT", ..request },
             SignableRequest { path: "/v1/access/keys", ..request },
             SignableRequest { body: b"{ }", ..request },
         ] {
-            assert_eq!(verify(tampered, now_us), Err(SignatureError::Mismatch));
+            assert_eq!(verify(tampered_request, now_us), Err(SignatureError::Mismatch));
         }
         let other_secrets = Secrets::from_bytes([2; 32]);
         assert_eq!(request.verify(&other_secrets, now_us, &header), Err(SignatureError::Mismatch));
-        for malformed in ["", AUTH_SCHEME, "Bearer x", &header[..30], &header.replace('.', "")] {
-            let error = request.verify(&secrets, now_us, malformed);
-            assert_eq!(error, Err(SignatureError::Malformed), "{malformed}");
+        for malformed_header in
+            ["", AUTH_SCHEME, "Bearer x", &header[..30], &header.replace('.', "")]
+        {
+            let error = request.verify(&secrets, now_us, malformed_header);
+            assert_eq!(error, Err(SignatureError::Malformed), "{malformed_header}");
         }
     }
 }

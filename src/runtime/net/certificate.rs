@@ -15,8 +15,8 @@ use crate::pem::{self, PemError};
 /// A reloadable certificate and private key, read from two PEM files. A reload affects all clones.
 #[derive(Clone, Debug)]
 pub struct Certificate {
-    certificate: PathBuf,
-    key: PathBuf,
+    certificate_path: PathBuf,
+    key_path: PathBuf,
     current: Arc<RwLock<LoadedCertificate>>,
 }
 
@@ -35,22 +35,25 @@ impl Certificate {
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, PemError> {
         Ok(Certificate {
             current: Arc::new(RwLock::new(parse(certificate, key, read_files(certificate, key)?)?)),
-            certificate: certificate.to_owned(),
-            key: key.to_owned(),
+            certificate_path: certificate.to_owned(),
+            key_path: key.to_owned(),
         })
     }
 
-    /// Reloads both files for new connections. Keeps the current certificate if the files are
-    /// invalid, or if they are unchanged, which preserves TLS session resumption. Also rejects a
-    /// certificate that has expired by Unix time `now_s` if the current one expires later.
+    /// Reloads the certificate and private key for new connections. Does nothing if the files are
+    /// unchanged, which preserves TLS session resumption. Fails, keeping the current certificate,
+    /// if the files are invalid, or if the new certificate has expired by Unix time `now_s` and
+    /// expires before the current one.
     pub fn reload(&self, now_s: i64) -> Result<(), PemError> {
-        let pem_files = read_files(&self.certificate, &self.key)?;
+        let pem_files = read_files(&self.certificate_path, &self.key_path)?;
         if self.current().content_hash != content_hash(&pem_files) {
-            let new = parse(&self.certificate, &self.key, pem_files)?;
-            if new.expires_at_s <= now_s && new.expires_at_s < self.expires_at_s() {
-                return Err(PemError::invalid(&self.certificate, "it has expired"));
+            let new_certificate = parse(&self.certificate_path, &self.key_path, pem_files)?;
+            if new_certificate.expires_at_s <= now_s
+                && new_certificate.expires_at_s < self.expires_at_s()
+            {
+                return Err(PemError::invalid(&self.certificate_path, "it has expired"));
             }
-            *self.current.write().unwrap_or_else(PoisonError::into_inner) = new;
+            *self.current.write().unwrap_or_else(PoisonError::into_inner) = new_certificate;
         }
         Ok(())
     }
@@ -88,15 +91,16 @@ fn parse(
     pem_files: [Vec<u8>; 2],
 ) -> Result<LoadedCertificate, PemError> {
     let chain = pem::certificates(certificate, &pem_files[0])?;
-    let invalid = |error: &dyn std::fmt::Display| PemError::invalid(certificate, error);
-    let (_, leaf) = X509Certificate::from_der(&chain[0]).map_err(|error| invalid(&error))?;
+    let invalid_pem_error = |error: &dyn std::fmt::Display| PemError::invalid(certificate, error);
+    let (_, leaf) =
+        X509Certificate::from_der(&chain[0]).map_err(|error| invalid_pem_error(&error))?;
     let expires_at_s = leaf.validity().not_after.timestamp();
     let config = ServerConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
-        .map_err(|error| invalid(&error))?
+        .map_err(|error| invalid_pem_error(&error))?
         .with_no_client_auth()
         .with_single_cert(chain.clone(), pem::private_key(key, &pem_files[1])?);
-    let mut config = config.map_err(|error| invalid(&error))?;
+    let mut config = config.map_err(|error| invalid_pem_error(&error))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(LoadedCertificate {
         content_hash: content_hash(&pem_files),
@@ -111,21 +115,23 @@ mod tests {
     use super::*;
 
     fn write(files: &[PathBuf; 2], host: &str) {
-        let generated =
+        let generated_certificate =
             rcgen::generate_simple_self_signed([host.to_owned()]).expect("a certificate");
-        std::fs::write(&files[0], generated.cert.pem()).expect("written");
-        std::fs::write(&files[1], generated.signing_key.serialize_pem()).expect("written");
+        std::fs::write(&files[0], generated_certificate.cert.pem()).expect("written");
+        std::fs::write(&files[1], generated_certificate.signing_key.serialize_pem())
+            .expect("written");
     }
 
-    /// Compares `ServerConfig` pointers, because the TLS session cache lives in the config.
+    /// Detects reloads by comparing `ServerConfig` pointers, because replacing the config discards
+    /// the TLS session cache.
     #[test]
     fn reload_applies_only_changed_valid_files() {
         let dir = tempfile::tempdir().expect("a folder");
         let files = ["pem", "key"].map(|extension| dir.path().join(extension));
         write(&files, "a.example");
         let certificate = Certificate::read(&files[0], &files[1]).expect("a certificate");
-        let first = certificate.current().config;
-        let is_unchanged = || Arc::ptr_eq(&first, &certificate.current().config);
+        let initial_config = certificate.current().config;
+        let is_unchanged = || Arc::ptr_eq(&initial_config, &certificate.current().config);
         certificate.reload(0).expect("reload unchanged files");
         assert!(is_unchanged());
         std::fs::write(&files[1], "no key").expect("written");

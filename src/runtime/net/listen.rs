@@ -34,7 +34,7 @@ impl Listener {
     pub fn shutdown(&self) {
         let socket = socket2::SockRef::from(&self.socket);
         if let Err(error) = socket.shutdown(Shutdown::Read) {
-            // Only Linux supports `shutdown` on a listening socket.
+            // Only log the error: `shutdown` on a listening socket is supported only on Linux.
             tracing::debug!(%error, "failed to shut down listener; new connections will wait until exit");
         }
     }

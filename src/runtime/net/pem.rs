@@ -30,12 +30,12 @@ impl PemError {
 
 /// Reads a PEM file.
 pub fn read(path: &Path) -> Result<Vec<u8>, PemError> {
-    let unreadable = |source| PemError::Unreadable { path: path.to_owned(), source };
-    if std::fs::metadata(path).map_err(unreadable)?.len() > MAX_FILE_BYTES {
+    let unreadable_error = |source| PemError::Unreadable { path: path.to_owned(), source };
+    if std::fs::metadata(path).map_err(unreadable_error)?.len() > MAX_FILE_BYTES {
         return Err(PemError::invalid(path, "the file is too large for a certificate file"));
     }
-    let mut bytes = std::fs::read(path).map_err(unreadable)?;
-    // A byte-order mark, which some editors write, would hide the first line.
+    let mut bytes = std::fs::read(path).map_err(unreadable_error)?;
+    // Strip a byte-order mark, which some editors write and which would hide the PEM header line.
     if bytes.starts_with(b"\xef\xbb\xbf") {
         bytes.drain(..3);
     }

@@ -54,6 +54,6 @@ pub async fn accept(certificate: &Certificate, stream: TcpStream) -> io::Result<
 
 fn export_channel_binding<D>(session: &ConnectionCommon<D>) -> io::Result<ChannelBinding> {
     let label = b"EXPORTER-Channel-Binding";
-    let exported = session.export_keying_material(ChannelBinding::default(), label, Some(b""));
-    exported.map_err(io::Error::other)
+    let export_result = session.export_keying_material(ChannelBinding::default(), label, Some(b""));
+    export_result.map_err(io::Error::other)
 }

@@ -69,8 +69,8 @@ impl TrustStore {
         if let Some(file) = &self.file {
             let pem_bytes = pem::read(file)?;
             if self.current().content_hash != pem::content_hash(&[&pem_bytes]) {
-                let new = parse(file, pem_bytes)?;
-                *self.current.write().unwrap_or_else(PoisonError::into_inner) = new;
+                let new_roots = parse(file, pem_bytes)?;
+                *self.current.write().unwrap_or_else(PoisonError::into_inner) = new_roots;
             }
         }
         Ok(())
@@ -94,11 +94,11 @@ impl TrustStore {
         let verifier =
             WebPkiServerVerifier::builder_with_provider(roots, crypto_provider()).build();
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s));
-        let verified = match verifier {
+        let verification_result = match verifier {
             Ok(verifier) => verifier.verify_server_cert(leaf, intermediates, &name, &[], now),
             Err(error) => return Some(error.to_string()),
         };
-        verified.err().map(|error| error.to_string())
+        verification_result.err().map(|error| error.to_string())
     }
 
     pub(crate) fn config(&self) -> Arc<ClientConfig> {

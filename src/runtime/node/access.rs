@@ -24,8 +24,8 @@ impl Node {
         self.machine.lock().membership().is_catching_up(now_ms)
     }
 
-    /// Charges a request to its rate limits. If one is exceeded, returns its index and charges
-    /// nothing.
+    /// Charges a request to its rate limits. If a limit is exceeded, returns that limit's index in
+    /// `charges` and charges nothing.
     pub fn admit_usage(&self, charges: &[BucketCharge]) -> Result<(), (usize, LimitExceeded)> {
         let now_ms = self.services.clock.now().monotonic_ms;
         lock(&self.rate_limits).admit(charges, now_ms)

@@ -66,8 +66,8 @@ pub enum AdminError {
     /// The change would make stored items unreadable, and the operator has not confirmed it.
     #[error("{0}")]
     ConfirmationRequired(String),
-    /// A dry run on sampled items found reads that would fail or change. The operator can confirm
-    /// the change by passing `name`.
+    /// A dry run on sampled items found reads that would fail or return different values. The
+    /// operator can force the change by passing `name` as the `confirm` parameter.
     #[error("{summary}; nothing was changed. Add ?confirm={name} if this is what you want")]
     BreakingChange { summary: String, name: String, reports: Arc<[DryRunReport]> },
     /// The catalog rejected the change for a reason without a more specific variant.
@@ -95,8 +95,8 @@ impl From<StoreError> for AdminError {
 }
 
 impl From<CatalogChangeError> for AdminError {
-    fn from(rejected: CatalogChangeError) -> Self {
-        match rejected {
+    fn from(error: CatalogChangeError) -> Self {
+        match error {
             CatalogChangeError::InvalidTable(text) => AdminError::InvalidTable(text),
             CatalogChangeError::InvalidModule(text) => AdminError::InvalidModule(text),
             CatalogChangeError::NoSuchTable => AdminError::NoSuchTable,
@@ -107,9 +107,9 @@ impl From<CatalogChangeError> for AdminError {
 }
 
 impl From<PublishError> for AdminError {
-    fn from(rejected: PublishError) -> Self {
-        match rejected {
-            PublishError::Change(rejected) => rejected.into(),
+    fn from(error: PublishError) -> Self {
+        match error {
+            PublishError::Change(error) => error.into(),
             PublishError::QuorumUnmet { needed, got, may_be_applied } => {
                 AdminError::QuorumUnmet { needed, got, may_be_applied }
             }
@@ -251,12 +251,12 @@ impl Node {
             .filter(|existing| existing.current == digest || options.keep_current)
             .and_then(|existing| existing.module(digest));
         let module = match existing {
-            // The module was already validated. Replicate it again anyway, because this may be a
-            // retry after a failed or lost response.
+            // Skip validation for a module that is already in the catalog. Still replicate the
+            // change, because this upload may be a retry after a failed or lost response.
             Some(module) => module.clone(),
             None => {
-                let full = catalog.reconcilers().count() >= MAX_RECONCILERS;
-                if full && catalog.reconciler(name).is_none() {
+                let is_at_reconciler_limit = catalog.reconcilers().count() >= MAX_RECONCILERS;
+                if is_at_reconciler_limit && catalog.reconciler(name).is_none() {
                     let text = format!(
                         "there are {MAX_RECONCILERS} reconcilers already; delete one first"
                     );
@@ -265,17 +265,17 @@ impl Node {
                 self.validate_and_install(digest, bytes, options.accept_unlawful).await?
             }
         };
-        let added = module.clone();
+        let added_module = module.clone();
         let change = if options.keep_current {
-            CatalogChange::AddModule { name: name.into(), module: added }
+            CatalogChange::AddModule { name: name.into(), module: added_module }
         } else {
-            CatalogChange::SetReconciler { name: name.into(), module: added }
+            CatalogChange::SetReconciler { name: name.into(), module: added_module }
         };
         if !options.confirmed {
             self.preflight_catalog_change(&change, name).await?;
         }
-        let applied = self.replicate_catalog_change(change, timeout_ms).await?;
-        Ok(UploadResult { module, created: applied.changed })
+        let outcome = self.replicate_catalog_change(change, timeout_ms).await?;
+        Ok(UploadResult { module, created: outcome.was_changed })
     }
 
     /// Validates a module on a blocking thread and installs it on this node.
@@ -288,21 +288,22 @@ impl Node {
         let modules = self.services.modules.clone();
         // If the client disconnects, this future and the receiver are dropped, which cancels the
         // validation.
-        let (client, _cancel_guard) = oneshot::channel::<()>();
-        let inspected = tokio::task::spawn_blocking(move || {
-            let client = Rc::new(client);
-            let cancellation = client.clone();
-            let is_wanted = move || !cancellation.is_closed();
-            let module = cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_wanted, || {
-                modules.inspect(&bytes, accept_unlawful)
-            })?;
-            if client.is_closed() {
+        let (cancel_sender, _cancel_guard) = oneshot::channel::<()>();
+        let validation_task = tokio::task::spawn_blocking(move || {
+            let cancel_sender = Rc::new(cancel_sender);
+            let cancellation = cancel_sender.clone();
+            let is_client_connected = move || !cancellation.is_closed();
+            let module =
+                cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
+                    modules.inspect(&bytes, accept_unlawful)
+                })?;
+            if cancel_sender.is_closed() {
                 return Err(ModuleError::Invalid("the client disconnected".to_owned()));
             }
             modules.install(digest, &bytes)?;
             Ok(module)
         });
-        let module = map_join_error(inspected.await)??;
+        let module = map_join_error(validation_task.await)??;
         self.announce_loaded_modules(vec![digest]);
         Ok(module)
     }
@@ -311,11 +312,11 @@ impl Node {
     /// retries.
     pub(crate) fn announce_loaded_modules(&self, digests: Vec<Digest>) {
         let modules = &self.services.modules;
-        let idempotent = digests.iter().copied();
-        let idempotent: Vec<Digest> =
-            idempotent.filter(|digest| modules.is_idempotent(*digest)).collect();
-        if !idempotent.is_empty() {
-            self.step(Input::DeduplicatingModules { digests: idempotent });
+        let idempotent_digests = digests.iter().copied();
+        let idempotent_digests: Vec<Digest> =
+            idempotent_digests.filter(|digest| modules.is_idempotent(*digest)).collect();
+        if !idempotent_digests.is_empty() {
+            self.step(Input::DeduplicatingModules { digests: idempotent_digests });
         }
         self.step(Input::ModulesLoaded { digests });
     }
@@ -362,8 +363,8 @@ impl Node {
             }
         })
         .await?;
-        // Refresh explicitly: built-ins unknown to earlier releases are excluded from the catalog
-        // digest, so the state machine reports no change.
+        // Refresh the cached catalog explicitly: the catalog digest excludes built-in reconcilers
+        // that earlier releases lack, so the state machine does not report them as a change.
         self.refresh_catalog();
         Ok(())
     }

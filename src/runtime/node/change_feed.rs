@@ -58,13 +58,13 @@ pub(crate) struct FeedSubscribers {
 struct ChangeNotifier {
     /// Number of local commits that changed the table, per partition.
     change_counts: Mutex<BTreeMap<Partition, u64>>,
-    changed: Notify,
+    change_signal: Notify,
 }
 
 impl ChangeNotifier {
     fn notify(&self, partition: Partition) {
         *lock(&self.change_counts).entry(partition).or_default() += 1;
-        self.changed.notify_waiters();
+        self.change_signal.notify_waiters();
     }
 
     fn change_count(&self, partition: Partition) -> u64 {
@@ -97,7 +97,7 @@ impl FeedSubscribers {
     /// Wakes all subscribers so that they can respond before the node shuts down.
     pub fn wake_all(&self) {
         let tables = lock(&self.tables);
-        tables.values().for_each(|notifier| notifier.changed.notify_waiters());
+        tables.values().for_each(|notifier| notifier.change_signal.notify_waiters());
     }
 }
 
@@ -141,8 +141,8 @@ struct GroupFeedState {
     polled_at_ms: u64,
     /// Whether this node has a replica of the group, and so is notified of its changes.
     has_local_replica: bool,
-    /// If the group has unread changes, a lower bound on their time, in microseconds since the Unix
-    /// epoch.
+    /// A lower bound on the timestamps of the Raft group's unread changes, in microseconds since
+    /// the Unix epoch. `None` if there are no unread changes.
     oldest_unread_us: Option<u64>,
 }
 
@@ -162,9 +162,9 @@ impl Node {
         table: &Table,
         request: ChangeFeedRequest,
     ) -> Result<ChangeFeedPage, Rejection> {
-        let (changed, cursor, has_more) =
+        let (changed_items, cursor, has_more) =
             self.long_poll_groups(table, request, &RequestKind::ReadChanges).await?;
-        let items = changed.into_iter().map(to_page_item).collect();
+        let items = changed_items.into_iter().map(to_page_item).collect();
         Ok(ChangeFeedPage { items, cursor, has_more })
     }
 
@@ -176,12 +176,12 @@ impl Node {
         request: ChangeFeedRequest,
         build_request: FeedRequestBuilder<'_>,
     ) -> Result<(Vec<ChangedItem>, ChangeFeedCursor, bool), Rejection> {
-        let count = self.partition_count();
+        let partition_count = self.partition_count();
         let positions = match &request.start {
-            ChangeFeedStart::Now => vec![FeedPosition::Now; count as usize],
-            ChangeFeedStart::Start => vec![FeedPosition::Oldest; count as usize],
+            ChangeFeedStart::Now => vec![FeedPosition::Now; partition_count as usize],
+            ChangeFeedStart::Start => vec![FeedPosition::Oldest; partition_count as usize],
             ChangeFeedStart::After(cursor) if request.limit > 0 => {
-                decode_feed_cursor(cursor, count)?
+                decode_feed_cursor(cursor, partition_count)?
             }
             ChangeFeedStart::After(cursor) => return Ok((Vec::new(), cursor.clone(), false)),
         };
@@ -191,25 +191,27 @@ impl Node {
         let notifier = &subscription.notifier;
         let mut groups = self.initial_feed_states(positions);
         loop {
-            let mut changed = std::pin::pin!(notifier.changed.notified());
-            changed.as_mut().enable();
+            let mut change_notification = std::pin::pin!(notifier.change_signal.notified());
+            change_notification.as_mut().enable();
             let poll_start_ms = now_ms();
             let is_due = |group: &&mut GroupFeedState| {
                 group.next_poll_ms() <= poll_start_ms
                     || group.seen_change_count != Some(notifier.change_count(group.partition))
             };
-            let due: Vec<&mut GroupFeedState> = groups.iter_mut().filter(is_due).collect();
-            let (items, has_more) =
-                self.poll_groups((table, build_request), due, notifier, request.limit).await?;
+            let due_groups: Vec<&mut GroupFeedState> = groups.iter_mut().filter(is_due).collect();
+            let (items, has_more) = self
+                .poll_groups((table, build_request), due_groups, notifier, request.limit)
+                .await?;
             let remaining_ms = (start_ms + request.wait_ms).saturating_sub(now_ms());
             if !items.is_empty() || remaining_ms == 0 || self.draining.load(Ordering::Relaxed) {
                 return Ok((items, self.encode_feed_cursor(&groups), has_more));
             }
-            let next_ms = groups.iter().map(GroupFeedState::next_poll_ms).min().unwrap_or_default();
-            let timeout_ms = next_ms.saturating_sub(now_ms()).min(remaining_ms);
+            let next_poll_ms =
+                groups.iter().map(GroupFeedState::next_poll_ms).min().unwrap_or_default();
+            let timeout_ms = next_poll_ms.saturating_sub(now_ms()).min(remaining_ms);
             // Poll again after either a notification or the timeout.
             let timeout = Duration::from_millis(timeout_ms);
-            if tokio::time::timeout(timeout, changed).await.is_ok() {
+            if tokio::time::timeout(timeout, change_notification).await.is_ok() {
                 tokio::time::sleep(DEBOUNCE_DELAY).await;
             }
         }
@@ -218,7 +220,7 @@ impl Node {
     /// Creates the polling state of every Raft group, starting at the given positions.
     fn initial_feed_states(&self, positions: Vec<FeedPosition>) -> Vec<GroupFeedState> {
         let machine = self.machine.lock();
-        let group = |(partition, position)| GroupFeedState {
+        let new_group_state = |(partition, position)| GroupFeedState {
             partition: Partition(partition),
             position,
             seen_change_count: None,
@@ -226,7 +228,7 @@ impl Node {
             oldest_unread_us: None,
             has_local_replica: machine.is_strict_replica(Partition(partition)),
         };
-        (0..).zip(positions).map(group).collect()
+        (0..).zip(positions).map(new_group_state).collect()
     }
 
     /// Polls the given Raft groups once and advances their positions. Returns the changes and
@@ -239,12 +241,12 @@ impl Node {
         limit: u32,
     ) -> Result<(Vec<ChangedItem>, bool), Rejection> {
         let polled_at_ms = self.services.clock.now().monotonic_ms;
-        let group_request = |group: &mut &mut GroupFeedState| {
+        let build_group_request = |group: &mut &mut GroupFeedState| {
             (group.seen_change_count, group.polled_at_ms) =
                 (Some(notifier.change_count(group.partition)), polled_at_ms);
             StrictItemRequest {
                 partition: group.partition,
-                // Placeholder key: only its table id is used.
+                // Use a placeholder item key: the Raft group reads only the table id from the key.
                 key: ItemKey::new(table.id, &[0], None),
                 kind: build_request(ChangeQuery {
                     start: group.position,
@@ -255,7 +257,7 @@ impl Node {
                 timeout_ms: GROUP_TIMEOUT_MS,
             }
         };
-        let requests = groups.iter_mut().map(group_request);
+        let requests = groups.iter_mut().map(build_group_request);
         let responses = self.execute_strict_batch(requests.collect()).await;
         let mut pages = Vec::with_capacity(responses.len());
         for responses in responses {
@@ -268,13 +270,14 @@ impl Node {
             }
         }
         // Rotate the starting group, so that a busy group cannot starve the others.
-        let first = self.services.clock.now().monotonic_ms as usize % pages.len().max(1);
+        let first_group_index =
+            self.services.clock.now().monotonic_ms as usize % pages.len().max(1);
         let (mut items, mut has_more) = (Vec::new(), false);
         let mut pages: Vec<_> = pages.into_iter().enumerate().collect();
-        pages.rotate_left(first);
+        pages.rotate_left(first_group_index);
         for (group_index, page) in pages {
             let group = &mut groups[group_index];
-            let change_time_us = |changed: &ChangedItem| changed.changed_at_us;
+            let change_time_us = |changed_item: &ChangedItem| changed_item.changed_at_us;
             if items.len() + page.changes.len() > limit as usize {
                 (group.seen_change_count, has_more) = (None, true);
                 group.oldest_unread_us = page.changes.first().map(change_time_us);
@@ -291,8 +294,8 @@ impl Node {
         Ok((items, has_more))
     }
 
-    /// Encodes the groups' positions as a cursor. Their versions are close together, so they are
-    /// stored as deltas from the minimum.
+    /// Encodes each Raft group's feed position (a version number) into one cursor. The positions
+    /// are close together, so each is stored as a delta from the smallest.
     fn encode_feed_cursor(&self, groups: &[GroupFeedState]) -> ChangeFeedCursor {
         let versions = groups.iter().map(|group| match group.position {
             FeedPosition::After(Version(version)) => version,
@@ -300,11 +303,12 @@ impl Node {
         });
         let min_version = versions.clone().min().unwrap_or_default();
         let partitions = groups.iter().map(|group| group.partition);
-        // A group may have unseen changes as old as one poll interval.
+        // Backdate the cursor's timestamp by one poll interval, because a Raft group may have
+        // changed since it was last polled.
         let oldest_poll_us = self.cluster_time_us().saturating_sub(LOCAL_POLL_INTERVAL_MS * 1_000);
-        let unread = groups.iter().filter_map(|group| group.oldest_unread_us);
+        let unread_times_us = groups.iter().filter_map(|group| group.oldest_unread_us);
         ChangeFeedCursor {
-            subscribed_at_us: unread.fold(oldest_poll_us, u64::min),
+            subscribed_at_us: unread_times_us.fold(oldest_poll_us, u64::min),
             sources: vec![CursorSegment {
                 node: NodeId::UNSPECIFIED,
                 partitions: partitions.collect(),
@@ -344,40 +348,41 @@ impl Node {
 /// count.
 fn decode_feed_cursor(
     cursor: &ChangeFeedCursor,
-    count: u32,
+    partition_count: u32,
 ) -> Result<Vec<FeedPosition>, Rejection> {
     let [segment] = &cursor.sources[..] else {
         return Err(Rejection::CursorExpired);
     };
     let ChangeLogPosition { log_id, sequences } = &segment.position;
-    if sequences.len() != count as usize {
+    if sequences.len() != partition_count as usize {
         return Err(Rejection::CursorExpired);
     }
-    let position = |after: &u64| match log_id.saturating_add(*after) {
-        // Version 0 means that the group was left out of the first page, so read it from the start.
+    let decode_position = |version_delta: &u64| match log_id.saturating_add(*version_delta) {
+        // Read from the oldest change: position 0 means that this Raft group was left out of the
+        // first page.
         0 => FeedPosition::Oldest,
         version => FeedPosition::After(Version(version)),
     };
-    Ok(sequences.iter().map(position).collect())
+    Ok(sequences.iter().map(decode_position).collect())
 }
 
 /// Converts a strict-table change to the item format returned to clients.
-pub(super) fn to_page_item(changed: ChangedItem) -> PageItem {
-    let ChangedItem { key, version, changed_at_us, new_state } = changed;
+pub(super) fn to_page_item(changed_item: ChangedItem) -> PageItem {
+    let ChangedItem { key, version, changed_at_us, new_state } = changed_item;
     let expired = new_state == ItemAfterChange::Expired;
     match new_state {
         ItemAfterChange::Item(item) => PageItem {
             key,
             written_at_us: item.written_us,
-            state: conversions::to_sibling_set(&item).hash(),
+            state_hash: conversions::to_sibling_set(&item).hash(),
             response: Response::Value(conversions::to_value_response(*item)),
             expired,
         },
         ItemAfterChange::Deleted | ItemAfterChange::Expired => PageItem {
             key,
             written_at_us: changed_at_us,
-            state: StateHash::EMPTY,
-            // The context carries the version at which the item was deleted.
+            state_hash: StateHash::EMPTY,
+            // Return a causal context that carries the item version of the deletion.
             response: Response::Absent {
                 context: Some(conversions::version_to_context(Some(version))),
             },

@@ -50,16 +50,16 @@ pub fn describe_catalog_change(catalog: &Catalog, change: &CatalogChange) -> Str
 
 /// Describes an access key's name, permissions and expiry time.
 fn describe_access_key(key: &AccessKey) -> String {
-    let allow: Vec<String> = key.grants.iter().map(ToString::to_string).collect();
-    let until = match key.expires_at_us {
+    let grants: Vec<String> = key.grants.iter().map(ToString::to_string).collect();
+    let expiry_text = match key.expires_at_us {
         None => "without expiry".to_owned(),
-        Some(at_us) => {
-            let at = UNIX_EPOCH + Duration::from_micros(at_us);
-            format!("until {}", humantime::format_rfc3339_seconds(at))
+        Some(expires_at_us) => {
+            let expiry_time = UNIX_EPOCH + Duration::from_micros(expires_at_us);
+            format!("until {}", humantime::format_rfc3339_seconds(expiry_time))
         }
     };
-    // Quote and escape the key's name, which may contain any characters.
-    format!("{:?}, {} {until}", key.name, allow.join(" "))
+    // Quote and escape the access key's name, which may contain any characters.
+    format!("{:?}, {} {expiry_text}", key.name, grants.join(" "))
 }
 
 fn describe_key_change(before: Option<&AccessKey>, after: Option<&AccessKey>) -> String {
@@ -107,13 +107,13 @@ fn diff_catalogs(before: &Catalog, after: &Catalog) -> Vec<String> {
     reconcilers.sort();
     reconcilers.dedup();
     for name in reconcilers {
-        let current =
+        let current_digest =
             |catalog: &Catalog| catalog.reconciler(name).map(|reconciler| reconciler.current);
         let is_built_in = |digest| {
             let entry = after.reconciler(name).and_then(|reconciler| reconciler.module(digest));
             entry.is_some_and(|module| module.built_in)
         };
-        match (current(before), current(after)) {
+        match (current_digest(before), current_digest(after)) {
             (old, new) if old == new => {}
             // Do not log built-in reconcilers, which every cluster has from bootstrap.
             (None, Some(new)) if is_built_in(new) => {}
@@ -169,8 +169,8 @@ pub fn describe_members(machine: &Machine) -> MemberDescriptions {
 
 /// Logs the members that were added or whose description changed.
 pub fn log_member_changes(before: &MemberDescriptions, after: &MemberDescriptions) {
-    let changed = after.iter().filter(|(name, new)| before.get(*name) != Some(new));
-    let lines = changed.map(|(name, new)| match before.get(name) {
+    let changed_members = after.iter().filter(|(name, new)| before.get(*name) != Some(new));
+    let lines = changed_members.map(|(name, new)| match before.get(name) {
         Some(old) => format!("member {name}: {old} → {new}"),
         None => format!("member {name}: {new}"),
     });
@@ -208,27 +208,27 @@ fn diff_liveness(before: &PeerLiveness, after: &PeerLiveness) -> Vec<String> {
 /// Logs liveness changes, followed by a warning that lists any unreachable members.
 pub fn log_liveness_changes(before: &PeerLiveness, after: &PeerLiveness) {
     let changes = diff_liveness(before, after);
-    let unreachable = after.iter().filter(|(_, is_up)| !**is_up);
-    let count = unreachable.clone().count();
-    let unreachable: Vec<&str> =
-        unreachable.take(MAX_LOGGED_CHANGES).map(|(name, _)| &**name).collect();
-    if changes.is_empty() || unreachable.is_empty() {
+    let unreachable_members = after.iter().filter(|(_, is_up)| !**is_up);
+    let unreachable_count = unreachable_members.clone().count();
+    let unreachable_members: Vec<&str> =
+        unreachable_members.take(MAX_LOGGED_CHANGES).map(|(name, _)| &**name).collect();
+    if changes.is_empty() || unreachable_members.is_empty() {
         return log_changes(changes);
     }
     log_changes(changes);
-    let members = after.len() + 1;
-    if 2 * count >= members {
+    let member_count = after.len() + 1;
+    if 2 * unreachable_count >= member_count {
         tracing::error!(
-            "{count} of {members} members do not answer ({}): requests that need a majority \
+            "{unreachable_count} of {member_count} members do not answer ({}): requests that need a majority \
              fail; start them",
-            unreachable.join(", ")
+            unreachable_members.join(", ")
         );
     } else {
         tracing::warn!(
-            "{count} of {members} members do not answer ({}): writes for them are stored as \
+            "{unreachable_count} of {member_count} members do not answer ({}): writes for them are stored as \
              hints; start them, or remove those that are permanently lost with `kinfold cluster \
              remove`",
-            unreachable.join(", ")
+            unreachable_members.join(", ")
         );
     }
 }
@@ -264,7 +264,7 @@ fn storage_format<'c>(catalog: &Catalog, definition: &'c TableDefinition) -> Sto
 
 /// Returns whether a new table definition would make stored items unreadable, by switching between
 /// plain values and a data type, or between two data types.
-pub fn makes_unreadable(
+pub fn makes_items_unreadable(
     catalog: &Catalog,
     before: &TableDefinition,
     after: &TableDefinition,
@@ -304,7 +304,7 @@ mod tests {
         catalog
     }
 
-    fn table_with(reconciler: Option<&str>) -> TableDefinition {
+    fn table_with_reconciler(reconciler: Option<&str>) -> TableDefinition {
         TableDefinition { reconciler: reconciler.map(Arc::from), ..TableDefinition::default() }
     }
 
@@ -312,33 +312,48 @@ mod tests {
     fn items_stay_readable_while_storage_format_is_unchanged() {
         let mut catalog = catalog();
         let names = [None, Some("lww"), Some("union"), Some("cart"), Some("set")];
-        let is_state = |name: Option<&str>| matches!(name, Some("cart" | "set"));
+        let is_data_type = |name: Option<&str>| matches!(name, Some("cart" | "set"));
         for before in names {
             for after in names {
-                let expected = before != after && (is_state(before) || is_state(after));
-                let actual = makes_unreadable(&catalog, &table_with(before), &table_with(after));
+                let expected = before != after && (is_data_type(before) || is_data_type(after));
+                let actual = makes_items_unreadable(
+                    &catalog,
+                    &table_with_reconciler(before),
+                    &table_with_reconciler(after),
+                );
                 assert_eq!(actual, expected, "{before:?} → {after:?}");
             }
         }
         // Two versions of the same reconciler can use different storage formats.
         catalog.set_reconciler("lww", module(b"other", ModuleKind::DataType));
-        let pinned = TableDefinition {
+        let pinned_definition = TableDefinition {
             reconciler_digest: Some(Digest::of(b"lww")),
-            ..table_with(Some("lww"))
+            ..table_with_reconciler(Some("lww"))
         };
-        assert!(makes_unreadable(&catalog, &pinned, &table_with(Some("lww"))));
+        assert!(makes_items_unreadable(
+            &catalog,
+            &pinned_definition,
+            &table_with_reconciler(Some("lww"))
+        ));
         // The storage format of a deleted reconciler is unknown, so switching away from it is
         // unsafe.
-        assert!(makes_unreadable(&catalog, &table_with(Some("gone")), &table_with(None)));
-        let unchanged =
-            makes_unreadable(&catalog, &table_with(Some("gone")), &table_with(Some("gone")));
-        assert!(!unchanged);
+        assert!(makes_items_unreadable(
+            &catalog,
+            &table_with_reconciler(Some("gone")),
+            &table_with_reconciler(None)
+        ));
+        let is_unreadable = makes_items_unreadable(
+            &catalog,
+            &table_with_reconciler(Some("gone")),
+            &table_with_reconciler(Some("gone")),
+        );
+        assert!(!is_unreadable);
     }
 
     #[test]
     fn liveness_changes_name_the_affected_members() {
-        let peer_liveness = |all: &[(&str, bool)]| -> PeerLiveness {
-            all.iter().map(|(name, up)| (Arc::from(*name), *up)).collect()
+        let peer_liveness = |peers: &[(&str, bool)]| -> PeerLiveness {
+            peers.iter().map(|(name, up)| (Arc::from(*name), *up)).collect()
         };
         let before = peer_liveness(&[("b", true), ("c", false), ("d", true)]);
         let after = peer_liveness(&[("b", false), ("c", true), ("d", true), ("e", false)]);
@@ -349,11 +364,13 @@ mod tests {
     #[test]
     fn catalog_diff_lists_every_change() {
         let (mut before, mut after) = (catalog(), catalog());
-        before.set_table("old", table_with(None));
-        before.set_table("carts", table_with(Some("cart")));
-        after
-            .set_table("carts", TableDefinition { w: QuorumSize::All, ..table_with(Some("cart")) });
-        after.set_table("new", table_with(Some("lww")));
+        before.set_table("old", table_with_reconciler(None));
+        before.set_table("carts", table_with_reconciler(Some("cart")));
+        after.set_table(
+            "carts",
+            TableDefinition { w: QuorumSize::All, ..table_with_reconciler(Some("cart")) },
+        );
+        after.set_table("new", table_with_reconciler(Some("lww")));
         after.set_reconciler("set", module(b"newer", ModuleKind::DataType));
         let changes = diff_catalogs(&before, &after);
         let reconciler =

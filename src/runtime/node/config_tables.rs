@@ -66,10 +66,14 @@ enum TableEdit {
 
 impl ConfigTables {
     /// Returns the table's settings that differ from the previously applied definition.
-    fn edited_settings(&self, name: &str, applied: Option<&TableDefinition>) -> SettingsPatch {
+    fn edited_settings(
+        &self,
+        name: &str,
+        applied_definition: Option<&TableDefinition>,
+    ) -> SettingsPatch {
         let current = &self.tables[name];
-        match applied {
-            Some(applied) => table_changes::diff(applied, current),
+        match applied_definition {
+            Some(applied_definition) => table_changes::diff(applied_definition, current),
             // The table is new in the file, so treat only its explicit settings as edits.
             None => {
                 let mut settings = current.to_json();
@@ -116,10 +120,14 @@ async fn apply_edits_when_ready(
         let is_ready = node.machine.lock().readiness().is_ok();
         let has_unreachable_seeds = node.has_unreachable_seeds();
         if is_ready && (!has_unreachable_seeds || node.now_ms() >= retry_at_ms) {
-            let (supported, deferral_reason) = node.supported_by_all_nodes(&config);
-            let mut deferral_reason = deferral_reason.map(|rejected| rejected.to_string());
-            let result =
-                node.apply_edits(&supported, applied.clone(), is_first_read, &mut deferral_reason);
+            let (supported_config, deferral_reason) = node.supported_by_all_nodes(&config);
+            let mut deferral_reason = deferral_reason.map(|error| error.to_string());
+            let result = node.apply_edits(
+                &supported_config,
+                applied.clone(),
+                is_first_read,
+                &mut deferral_reason,
+            );
             let result = result.await;
             // Keep polling quickly while seed nodes are unreachable, so that the tables are created
             // as soon as they respond.
@@ -129,7 +137,7 @@ async fn apply_edits_when_ready(
                 node.is_creating_config_tables.store(false, Ordering::Relaxed);
             }
             match result {
-                Ok(newly_applied) => applied = newly_applied,
+                Ok(updated_definitions) => applied = updated_definitions,
                 Err(error) => {
                     tracing::error!(%error, file = config.file, "the tables of the config file were not applied");
                     return;
@@ -159,8 +167,9 @@ impl Node {
         !self.machine.lock().membership().unresponsive_seeds().is_empty()
     }
 
-    /// Returns whether readiness must wait for the config file's tables. False if they are blocked
-    /// on seed nodes, which may be started only after this node is ready.
+    /// Returns whether readiness must wait for the config file's tables to be created. False if
+    /// creation is blocked on seed nodes, because an orchestrator may start those only after this
+    /// node is ready.
     pub(super) fn is_creating_tables(&self) -> bool {
         let is_blocked_on_seeds = || {
             let has_tried = lock(&self.pending_config_table).is_some();
@@ -189,25 +198,25 @@ impl Node {
         config: impl Into<ConfigTables>,
     ) -> Result<(), AdminError> {
         let config = config.into();
-        let applied = self.load_applied_config()?;
-        if applied.as_ref() == Some(&config.tables) {
+        let applied_definitions = self.load_applied_config()?;
+        if applied_definitions.as_ref() == Some(&config.tables) {
             return Ok(());
         }
         self.check_config(&config)?;
-        let read_all_tables =
+        let tables_needing_all_replicas =
             config.tables.iter().filter(|(_, table)| table.reads_need_all_replicas());
-        for (table, definition) in read_all_tables {
+        for (table, definition) in tables_needing_all_replicas {
             tracing::warn!(
                 %table, n = definition.n,
                 "reads of this table need all replicas, so some fail with 503 while a node restarts; n = 3 avoids this"
             );
         }
-        let is_first_read = applied.is_none();
-        let applied = match applied {
-            Some(applied) => applied,
+        let is_first_read = applied_definitions.is_none();
+        let applied_definitions = match applied_definitions {
+            Some(applied_definitions) => applied_definitions,
             None => self.propose_config_tables(&config).await?,
         };
-        if applied == config.tables {
+        if applied_definitions == config.tables {
             return Ok(());
         }
         let catalog = self.catalog();
@@ -218,7 +227,12 @@ impl Node {
         let is_creating_tables = is_first_read && config.tables.iter().any(is_missing);
         self.is_creating_config_tables.store(is_creating_tables, Ordering::Relaxed);
         let node = Arc::downgrade(&self.to_arc());
-        self.runtime.spawn(apply_edits_when_ready(node, config, applied, is_first_read));
+        self.runtime.spawn(apply_edits_when_ready(
+            node,
+            config,
+            applied_definitions,
+            is_first_read,
+        ));
         Ok(())
     }
 
@@ -229,15 +243,15 @@ impl Node {
         &self,
         config: &ConfigTables,
     ) -> (ConfigTables, Option<CatalogChangeError>) {
-        let (mut supported, mut deferral_reason) = (config.clone(), None);
-        supported.tables.retain(|name, definition| {
+        let (mut supported_config, mut deferral_reason) = (config.clone(), None);
+        supported_config.tables.retain(|name, definition| {
             let change = CatalogChange::SetTable {
                 name: name.as_str().into(),
                 definition: definition.clone(),
                 base: None,
             };
-            if let Err(rejected) = self.machine.lock().membership().check_members_support(&change) {
-                deferral_reason = Some(rejected);
+            if let Err(error) = self.machine.lock().membership().check_members_support(&change) {
+                deferral_reason = Some(error);
                 if definition.is_strict() {
                     return false;
                 }
@@ -245,7 +259,7 @@ impl Node {
             }
             true
         });
-        (supported, deferral_reason)
+        (supported_config, deferral_reason)
     }
 
     /// Loads the definitions last applied from the config file, or `None` if the node has never
@@ -254,10 +268,10 @@ impl Node {
         let Some(bytes) = self.services.store.read_metadata(CONFIG_RECORD)? else {
             return Ok(None);
         };
-        let applied = record::read_config_tables(&bytes).map_err(|error| {
+        let applied_definitions = record::read_config_tables(&bytes).map_err(|error| {
             StoreError::Corrupt(format!("the record of the config file's tables: {error}"))
         })?;
-        Ok(Some(applied))
+        Ok(Some(applied_definitions))
     }
 
     async fn save_applied_config(&self, tables: &TableDefinitions) -> Result<(), AdminError> {
@@ -276,7 +290,7 @@ impl Node {
                 definition: definition.clone(),
                 base: None,
             };
-            catalog.validate_change(&change).map_err(|rejected| match rejected {
+            catalog.validate_change(&change).map_err(|error| match error {
                 CatalogChangeError::InvalidTable(text) => {
                     AdminError::InvalidTable(format!("[tables.{name}]: {text}"))
                 }
@@ -287,8 +301,8 @@ impl Node {
     }
 
     /// On the first read of the config file, creates the tables that the cluster does not have, and
-    /// returns the proposed definitions. Strict tables and newer settings follow as edits, because
-    /// the node may be joining a 0.1 cluster.
+    /// returns the proposed definitions. Strict tables and settings added after release 0.1 are
+    /// applied later, because the node may be joining a 0.1 cluster.
     async fn propose_config_tables(
         &self,
         config: &ConfigTables,
@@ -301,15 +315,15 @@ impl Node {
                 (name.clone(), table_spec::without_newer_settings(definition))
             })
             .collect();
-        let applied = tables.clone();
+        let applied_definitions = tables.clone();
         self.update_local_catalog(move |catalog| {
             for (name, definition) in tables {
                 catalog.propose_table(&name, definition);
             }
         })
         .await?;
-        self.save_applied_config(&applied).await?;
-        Ok(applied)
+        self.save_applied_config(&applied_definitions).await?;
+        Ok(applied_definitions)
     }
 
     /// Applies the config file's edits and returns the definitions now in effect. On the first
@@ -318,26 +332,33 @@ impl Node {
     async fn apply_edits(
         &self,
         config: &ConfigTables,
-        applied: TableDefinitions,
+        applied_definitions: TableDefinitions,
         is_first_read: bool,
         deferral_reason: &mut Option<String>,
     ) -> Result<TableDefinitions, AdminError> {
         // Block concurrent table changes through this node's API.
         let _edit_guard = self.table_edit_lock.clone().lock_owned().await;
         let _admin_guard = self.admin_lock.lock().await;
-        let mut newly_applied = config.tables.clone();
+        let mut updated_definitions = config.tables.clone();
         let mut updates = Vec::new();
         let deadline_ms = self.now_ms() + NAME_RESERVATION_TIMEOUT_MS;
         for name in config.tables.keys() {
-            let mut result =
-                self.plan_table_edit(config, name, applied.get(name), is_first_read).await;
+            let mut result = self
+                .plan_table_edit(config, name, applied_definitions.get(name), is_first_read)
+                .await;
             if let Ok(TableEdit::Set(definition)) = &result {
                 result = match self.reserve_name_if_new(name, definition, deadline_ms).await {
                     Ok(true) => result,
-                    // Another node created the table first, so plan the edit again against its
-                    // definition.
+                    // Another node created the table first, so plan the edit again against the
+                    // existing table's definition.
                     Ok(false) => {
-                        self.plan_table_edit(config, name, applied.get(name), is_first_read).await
+                        self.plan_table_edit(
+                            config,
+                            name,
+                            applied_definitions.get(name),
+                            is_first_read,
+                        )
+                        .await
                     }
                     Err(error) => Ok(TableEdit::Deferred(error)),
                 };
@@ -349,7 +370,7 @@ impl Node {
                     let cause = format!("the table {name} is not created yet: {cause}");
                     *lock(&self.pending_config_table) = Some((name.clone(), cause.clone()));
                     *deferral_reason = Some(cause);
-                    newly_applied.remove(name);
+                    updated_definitions.remove(name);
                 }
                 Err(reason) => {
                     tracing::error!(
@@ -359,11 +380,13 @@ impl Node {
                         "an edit of the config file was not applied; undo it, or make the change \
                          with `kinfold table set`"
                     );
-                    // Keep the old definition as applied, so that the edit is retried at the next
-                    // startup.
-                    match applied.get(name) {
-                        Some(applied) => newly_applied.insert(name.clone(), applied.clone()),
-                        None => newly_applied.remove(name),
+                    // Record the old definition as the last applied one, so that the edit is
+                    // retried at the next startup.
+                    match applied_definitions.get(name) {
+                        Some(applied_definitions) => {
+                            updated_definitions.insert(name.clone(), applied_definitions.clone())
+                        }
+                        None => updated_definitions.remove(name),
                     };
                 }
             }
@@ -386,8 +409,8 @@ impl Node {
             })
             .await?;
         }
-        self.save_applied_config(&newly_applied).await?;
-        Ok(newly_applied)
+        self.save_applied_config(&updated_definitions).await?;
+        Ok(updated_definitions)
     }
 
     /// Reserves the table's name unless the table exists. Returns false if another node has just
@@ -411,21 +434,21 @@ impl Node {
         &self,
         config: &ConfigTables,
         name: &str,
-        applied: Option<&TableDefinition>,
+        applied_definition: Option<&TableDefinition>,
         is_first_read: bool,
     ) -> Result<TableEdit, TableEditError> {
-        let mut edits = config.edited_settings(name, applied);
+        let mut edits = config.edited_settings(name, applied_definition);
         let catalog = self.catalog();
         if is_first_read {
-            // A proposed table that is missing from the catalog has been dropped, so ignore its
-            // settings.
+            // Discard the edits if the table has been dropped, and skip settings that the cluster
+            // has already defined.
             let is_deleted = catalog.table(name).is_none();
             edits.retain(|setting, _| !is_deleted && !catalog.is_setting_defined(name, setting));
         }
-        if edits.is_empty() && applied.is_some() {
+        if edits.is_empty() && applied_definition.is_some() {
             return Ok(TableEdit::Unchanged);
         }
-        if is_first_read && applied.is_none() && catalog.is_deleted(name) {
+        if is_first_read && applied_definition.is_none() && catalog.is_deleted(name) {
             // Do not recreate a table that an operator dropped before this node joined.
             return Ok(TableEdit::Unchanged);
         }
@@ -440,7 +463,7 @@ impl Node {
             return Err(TableEditError::SortKeysChanged);
         }
         let table = self.tables().get(name).map(|table| table.id);
-        if cluster_events::makes_unreadable(&catalog, current, &definition)
+        if cluster_events::makes_items_unreadable(&catalog, current, &definition)
             && self.table_may_have_items(table).await
         {
             return Err(TableEditError::ItemsUnreadable { name: name.to_owned() });

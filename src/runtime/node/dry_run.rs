@@ -36,7 +36,7 @@ use crate::{AdminError, ModuleRegistry, Node};
 pub const DEFAULT_ITEM_LIMIT: u64 = 1_000;
 /// Maximum number of items tested by a dry run. About 32 bytes of cost samples are kept per item.
 pub const MAX_ITEM_LIMIT: u64 = 100_000;
-/// Time limit of a dry run. Throttling takes up half of it.
+/// Time limit of a dry run, including the throttling sleeps that take up half of the time.
 pub const MAX_DURATION: Duration = Duration::from_secs(600);
 /// Maximum number of items per page scanned by a dry run.
 const SCAN_PAGE_SIZE: u32 = 512;
@@ -73,8 +73,8 @@ pub struct DryRunPlan {
 /// The progress of a running dry run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DryRunProgress {
-    /// Whether the candidate's merge laws are being checked, which happens before any item is
-    /// tested.
+    /// Whether the candidate module is being checked against the merge laws (such as
+    /// commutativity), which happens before any item is tested.
     pub checking_laws: bool,
     pub partitions_done: u64,
     pub partitions: u64,
@@ -98,7 +98,7 @@ pub enum StopReason {
 #[derive(Clone, Debug)]
 pub struct DryRunReport {
     pub table: Arc<Table>,
-    /// The tested module with the result of its law check, or `None` if the table was tested
+    /// The tested module with the result of its merge law check, or `None` if the table was tested
     /// without a module.
     pub candidate: Option<ModuleInfo>,
     /// Whether the candidate module was sent in the request rather than taken from the catalog.
@@ -143,7 +143,7 @@ struct PreparedDryRun {
     comparator: ModuleComparator,
     candidate: ModuleInfo,
     seed: Option<u64>,
-    /// Held until the dry run ends, so that only one runs at a time.
+    /// Semaphore permit held until the dry run ends, so that only one dry run executes at a time.
     permit: tokio::sync::OwnedSemaphorePermit,
 }
 
@@ -168,11 +168,11 @@ impl Node {
         let task_table = table.clone();
         let seed = is_upload.then(|| self.services.clock.now().wall_us);
         let prepare_task = self.runtime.spawn_blocking(move || {
-            let mut prepared = prepare(&*modules, task_table, candidate, seed, permit)?;
-            prepared.comparator.max_examples = max_examples;
-            Ok::<_, AdminError>(prepared)
+            let mut prepared_run = prepare_dry_run(&*modules, task_table, candidate, seed, permit)?;
+            prepared_run.comparator.max_examples = max_examples;
+            Ok::<_, AdminError>(prepared_run)
         });
-        let prepared = crate::admin::map_join_error(prepare_task.await)??;
+        let prepared_run = crate::admin::map_join_error(prepare_task.await)??;
         let (progress, progress_receiver) = watch::channel(DryRunProgress::default());
         let (report, report_receiver) = oneshot::channel();
         let node = self.to_arc();
@@ -189,7 +189,7 @@ impl Node {
             // If the client disconnects, the scan is dropped, which closes the merge thread's
             // queue.
             let result = tokio::select! {
-                result = scanner.run(prepared) => result,
+                result = scanner.run(prepared_run) => result,
                 () = report.closed() => return,
             };
             if report.send(result).is_err() {
@@ -232,7 +232,7 @@ fn table_with_module(table: &Table, module: ModuleInfo) -> Arc<Table> {
 }
 
 /// Compiles the candidate and the current module in a new sandbox. Blocks.
-fn prepare(
+fn prepare_dry_run(
     modules: &dyn ModuleRegistry,
     table: Arc<Table>,
     candidate: CandidateModule,
@@ -269,8 +269,8 @@ fn prepare(
     Ok(PreparedDryRun {
         comparator: ModuleComparator {
             sandbox,
-            candidate: table_with_module(&table, candidate.clone()),
-            current: table,
+            candidate_table: table_with_module(&table, candidate.clone()),
+            current_table: table,
             test_single_values: false,
             max_examples: comparison::DEFAULT_EXAMPLE_COUNT,
         },
@@ -303,24 +303,25 @@ fn elapsed_since(clock: &dyn Clock, start_us: u64) -> Duration {
 /// Tests batches of items until the queue closes or the deadline passes. Must run on a blocking
 /// thread.
 fn merge_batches(
-    prepared: PreparedDryRun,
+    prepared_run: PreparedDryRun,
     clock: &dyn Clock,
     progress: &Arc<watch::Sender<DryRunProgress>>,
     mut batches: mpsc::Receiver<RowBatch>,
     deadline_ms: u64,
 ) -> (DryRunResults, LawCheckResult) {
-    let PreparedDryRun { comparator, candidate, seed, permit } = prepared;
+    let PreparedDryRun { comparator, candidate, seed, permit } = prepared_run;
     let mut throttle = DutyCycleThrottle::default();
     let mut results = DryRunResults::default();
-    let mut lawfulness = candidate.lawfulness;
+    let mut law_check_result = candidate.lawfulness;
     if let Some(seed) = seed {
         let start_us = clock.now().wall_us;
         progress.send_modify(|progress| progress.checking_laws = true);
-        let sender = progress.clone();
-        let is_wanted = move || !sender.is_closed();
-        lawfulness = cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_wanted, || {
-            comparator.sandbox.check_laws(candidate.digest, seed)
-        });
+        let progress_sender = progress.clone();
+        let is_client_connected = move || !progress_sender.is_closed();
+        law_check_result =
+            cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
+                comparator.sandbox.check_laws(candidate.digest, seed)
+            });
         progress.send_modify(|progress| progress.checking_laws = false);
         throttle.record_work(elapsed_since(clock, start_us).min(MAX_PAGE_DELAY));
     }
@@ -336,18 +337,19 @@ fn merge_batches(
         }
     }
     drop(permit);
-    (results, lawfulness)
+    (results, law_check_result)
 }
 
-/// Returns the sibling sets that are worth testing: conflicts, or all items of a data type.
+/// Returns the sibling sets that a module would process: only items with conflicts, or all items if
+/// the table uses a data type (CRDT) module.
 fn testable_sibling_sets(items: Vec<PageItem>, is_data_type: bool) -> Vec<(ItemKey, SiblingSet)> {
     let sets = items.into_iter().filter_map(|item| match item.response {
         Response::Siblings { set, .. } => Some((item.key, set)),
         _ => None,
     });
-    // A single plain value is never passed to the merge module.
-    let is_wanted = |(_, set): &(ItemKey, SiblingSet)| is_data_type || set.len() > 1;
-    sets.filter(is_wanted).collect()
+    // Skip plain values that have no conflict, because they are never passed to the merge module.
+    let is_testable = |(_, set): &(ItemKey, SiblingSet)| is_data_type || set.len() > 1;
+    sets.filter(is_testable).collect()
 }
 
 /// Scans the table's partitions for a dry run and feeds the merge thread.
@@ -361,25 +363,25 @@ struct DryRunScanner {
 }
 
 impl DryRunScanner {
-    async fn run(mut self, prepared: PreparedDryRun) -> Result<DryRunReport, AdminError> {
+    async fn run(mut self, prepared_run: PreparedDryRun) -> Result<DryRunReport, AdminError> {
         let start_ms = self.node.services.clock.now().monotonic_ms;
         let deadline_ms = start_ms + MAX_DURATION.as_millis() as u64;
-        let mut candidate = prepared.candidate.clone();
+        let mut candidate = prepared_run.candidate.clone();
         let is_data_type = candidate.kind.takes_operations() || self.table.is_data_type();
         // Buffer one batch while another is being merged.
         let (batch_sender, batches) = mpsc::channel(1);
         let (clock, progress) = (self.node.services.clock.clone(), self.progress.clone());
         let merge_task = self.node.runtime.spawn_blocking(move || {
-            merge_batches(prepared, &*clock, &progress, batches, deadline_ms)
+            merge_batches(prepared_run, &*clock, &progress, batches, deadline_ms)
         });
-        let partitions = self.node.partition_count();
+        let partition_count = self.node.partition_count();
         let mut report = DryRunReport {
             table: self.table.clone(),
             candidate: None,
             is_upload: self.is_upload,
             is_sample: false,
             limit: self.limit,
-            partitions: u64::from(partitions),
+            partitions: u64::from(partition_count),
             partitions_read: 0,
             partitions_unread: 0,
             replicas: BTreeMap::new(),
@@ -390,7 +392,7 @@ impl DryRunScanner {
         };
         self.publish_progress(&report, 0);
         let mut items_selected = 0;
-        for partition in (0..partitions).map(Partition) {
+        for partition in (0..partition_count).map(Partition) {
             if report.stop_reason.is_none() {
                 self.scan_partition(
                     partition,
@@ -404,11 +406,11 @@ impl DryRunScanner {
             }
         }
         drop(batch_sender);
-        let (results, lawfulness) = crate::admin::map_join_error(merge_task.await)?;
+        let (results, law_check_result) = crate::admin::map_join_error(merge_task.await)?;
         if results.items_tested() < items_selected {
             report.stop_reason = Some(StopReason::Timeout);
         }
-        candidate.lawfulness = lawfulness;
+        candidate.lawfulness = law_check_result;
         report.candidate = Some(candidate);
         report.results = results;
         let now_ms = self.node.services.clock.now().monotonic_ms;
@@ -454,19 +456,20 @@ impl DryRunScanner {
                 self.publish_progress(report, *items_selected);
                 return Ok(());
             };
-            let (scanned, replica) =
+            let (scanned_count, replica) =
                 (page.items.len() as u64, page.source_node.unwrap_or(NodeId::UNSPECIFIED));
             let mut rows = testable_sibling_sets(page.items, is_data_type);
             let (partitions, items) = report.replicas.entry(replica).or_default();
-            *items += scanned;
+            *items += scanned_count;
             if last_replica != Some(replica) {
                 *partitions += 1;
                 last_replica = Some(replica);
             }
-            report.items_scanned += scanned;
-            let remaining = usize::try_from(self.limit - *items_selected).unwrap_or(usize::MAX);
-            let is_truncated = rows.len() > remaining;
-            rows.truncate(remaining);
+            report.items_scanned += scanned_count;
+            let remaining_items =
+                usize::try_from(self.limit - *items_selected).unwrap_or(usize::MAX);
+            let is_truncated = rows.len() > remaining_items;
+            rows.truncate(remaining_items);
             *items_selected += rows.len() as u64;
             if !rows.is_empty() && batch_sender.send(RowBatch { replica, rows }).await.is_err() {
                 // The merge thread has exited because it reached the deadline.
@@ -513,10 +516,10 @@ impl DryRunScanner {
                 Err(Rejection::NoSuchTable) => return Err(AdminError::NoSuchTable),
                 Err(error) => {
                     tracing::debug!(partition = partition.0, %error, "dry run failed to read a page");
-                    let Some(remaining) = self.retries_left.checked_sub(1) else {
+                    let Some(retries_left) = self.retries_left.checked_sub(1) else {
                         return Ok(None);
                     };
-                    self.retries_left = remaining;
+                    self.retries_left = retries_left;
                     tokio::time::sleep(PAGE_RETRY_DELAY).await;
                 }
             }

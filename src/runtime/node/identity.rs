@@ -52,14 +52,14 @@ impl Node {
         let effects = {
             let mut machine = self.machine.lock();
             let now = self.services.clock.now();
-            let import = |local: &mut Catalog| {
+            let import = |local_catalog: &mut Catalog| {
                 for (name, reconciler) in catalog.reconcilers() {
                     if let Some(module) = reconciler.module(reconciler.current) {
-                        local.propose_reconciler(name, module.clone());
+                        local_catalog.propose_reconciler(name, module.clone());
                     }
                 }
                 for (name, definition) in catalog.tables() {
-                    local.propose_table(name, definition.clone());
+                    local_catalog.propose_table(name, definition.clone());
                 }
             };
             machine.change_catalog(now, import).1

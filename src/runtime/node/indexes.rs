@@ -31,8 +31,8 @@ use crate::{Node, lock};
 
 /// Memory limit for one batch of item reads, assuming that every item has the table's maximum size.
 const MAX_READ_BYTES: u64 = 128 << 20;
-/// Maximum number of concurrent internal scans. Each uses a page's worth of the capacity shared
-/// with client requests.
+/// Maximum number of concurrent internal scans. Each scan reserves one page of the read capacity
+/// that is shared with client requests.
 const MAX_CONCURRENT_SCANS: usize = 8;
 /// Timeout of background requests for index maintenance.
 const BACKGROUND_TIMEOUT_MS: u64 = 10_000;
@@ -56,7 +56,7 @@ pub(crate) fn table_request(
     partition: Partition,
     kind: RequestKind,
 ) -> StrictItemRequest {
-    // Placeholder key: only its table id is used.
+    // Use a placeholder item key: the Raft group reads only the table id from the key.
     background_request(partition, ItemKey::new(table, &[0], None), kind)
 }
 
@@ -126,9 +126,9 @@ impl Node {
         self.request_all(requests.into_iter(), extract).await
     }
 
-    /// Makes the Raft groups apply the table's current index and history definitions, optionally
-    /// marking the index `built` as complete. Returns each group's complete indexes.
-    async fn sync_derivation(
+    /// Makes the Raft groups apply the table's current secondary index and history definitions, and
+    /// marks `built_index`, if given, as backfilled. Returns each group's backfilled indexes.
+    async fn sync_index_definitions(
         &self,
         table: &Table,
         groups: Vec<Partition>,
@@ -142,7 +142,7 @@ impl Node {
             )
         };
         let extract = |response| match response {
-            StrictResponse::BuiltIndexes(built) => Some(built),
+            StrictResponse::BuiltIndexes(built_indexes) => Some(built_indexes),
             _ => None,
         };
         self.request_all(groups.into_iter().map(build_request), extract).await
@@ -168,18 +168,19 @@ impl Node {
         if index.created_with_table || lock(&self.complete_indexes.0).contains(&index.key_prefix) {
             return Ok(None);
         }
-        let groups = self.sync_derivation(table, self.all_groups(), None).await?;
+        let groups = self.sync_index_definitions(table, self.all_groups(), None).await?;
         let built = groups.iter().filter(|built| built.contains(&index.key_prefix));
         let built = built.count();
         if built < groups.len() || built == 0 {
             return Ok(Some(built as u32));
         }
-        let mut complete = lock(&self.complete_indexes.0);
-        if complete.len() >= MAX_TABLES * MAX_INDEXES {
-            // A full cache must contain dropped indexes, so clear it to bound its size.
-            complete.clear();
+        let mut complete_indexes = lock(&self.complete_indexes.0);
+        if complete_indexes.len() >= MAX_TABLES * MAX_INDEXES {
+            // Clear the cache to bound its size. The cache exceeds the number of possible indexes
+            // only by retaining dropped ones.
+            complete_indexes.clear();
         }
-        complete.insert(index.key_prefix);
+        complete_indexes.insert(index.key_prefix);
         Ok(None)
     }
 
@@ -213,14 +214,17 @@ impl Node {
         let (mut items, mut bytes) = (Vec::new(), 0);
         'page: for entries in entries.chunks(read_batch_size(table)) {
             let needs_fetch = |entry: &IndexEntry| entry.item.is_none() && !request.hash_only;
-            let to_fetch = entries.iter().filter(|(_, entry)| needs_fetch(entry));
-            let gets = to_fetch.map(|(_, entry)| {
+            let entries_to_fetch = entries.iter().filter(|(_, entry)| needs_fetch(entry));
+            let get_requests = entries_to_fetch.map(|(_, entry)| {
                 with_timeout(self.item_request(table, &entry.key, RequestKind::Get))
             });
-            let mut fetched = self.get_all(gets.collect()).await?.into_iter();
+            let mut fetched_items = self.get_all(get_requests.collect()).await?.into_iter();
             for (row, entry) in entries {
-                let item =
-                    if needs_fetch(entry) { fetched.next().flatten() } else { entry.item.clone() };
+                let item = if needs_fetch(entry) {
+                    fetched_items.next().flatten()
+                } else {
+                    entry.item.clone()
+                };
                 // Recheck the index key: the item may have changed since the entry was read, or the
                 // entry's deletion may be in flight.
                 let matches_entry = |item: &Item| {
@@ -256,7 +260,7 @@ fn key_only_item(key: ItemKey) -> PageItem {
     PageItem {
         key,
         written_at_us: 0,
-        state: StateHash::EMPTY,
+        state_hash: StateHash::EMPTY,
         response: Response::Absent { context: None },
         expired: false,
     }

@@ -19,8 +19,8 @@ use crate::{Node, lock};
 
 /// Fallback poll interval on a node that has a replica of the item, in case a message was lost.
 const LOCAL_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Poll interval on a node without a replica of the item. On average, a change is noticed after
-/// half of it.
+/// Poll interval on a node without a replica of the watched item. The average notification delay is
+/// half this interval.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Registry of the items that clients are watching.

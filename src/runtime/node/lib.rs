@@ -85,8 +85,8 @@ use kinfold_store::Store;
 use kinfold_strict::request::Response as StrictResponse;
 use kinfold_transport::Transport;
 
-/// Maximum capacity at which a thread's effect and input buffers are reused. Larger buffers left by
-/// a burst are freed.
+/// Maximum capacity, in elements, of a per-thread effect or input buffer that is kept for reuse.
+/// Larger buffers are freed.
 const MAX_REUSED_BUFFER_CAPACITY: usize = 256;
 
 /// Per-thread buffers for stepping the state machine, empty between calls. Reusing them avoids
@@ -127,7 +127,7 @@ pub trait ModuleRegistry: Send + Sync + 'static {
     /// Validates a module and returns its metadata. Rejects a module that fails the merge law
     /// check, unless `accept_unlawful` is set.
     fn inspect(&self, bytes: &Bytes, accept_unlawful: bool) -> Result<ModuleInfo, ModuleError>;
-    /// Creates a sandbox for dry runs, isolated from those that serve requests.
+    /// Creates a WebAssembly sandbox for dry runs, isolated from the sandboxes that serve requests.
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError>;
     /// Returns a module's execution statistics.
     fn stats(&self, digest: Digest) -> ModuleStats;
@@ -158,12 +158,12 @@ pub struct Node {
     started_us: u64,
     /// Token buckets for the cluster-wide rate limits.
     rate_limits: Mutex<TokenBuckets>,
-    /// Set by [`Node::start`], because the transport can be created only after the node that it
-    /// delivers to.
+    /// The transport to peers. Set later by [`Node::start`], because creating the transport
+    /// requires the node.
     transport: OnceLock<Arc<dyn Transport>>,
     inbox: Arc<Inbox>,
     /// Response channels of in-flight item requests on eventual tables.
-    pending_items: Mutex<PendingMap<RequestId, oneshot::Sender<Response>>>,
+    pending_item_requests: Mutex<PendingMap<RequestId, oneshot::Sender<Response>>>,
     /// Response channels of catalog changes that are waiting for a quorum.
     pending_catalog_changes: ResponseChannels<Result<ChangeOutcome, PublishError>>,
     /// Response channels of in-flight scan requests.
@@ -171,7 +171,7 @@ pub struct Node {
     pending_feed_reads: ResponseChannels<Result<ChangeFeedPage, Rejection>>,
     pending_checksums: ResponseChannels<Result<BucketHashes, Rejection>>,
     /// Response channels of in-flight requests on strict tables.
-    pending_strict: Mutex<PendingMap<RequestId, oneshot::Sender<StrictResponse>>>,
+    pending_strict_requests: Mutex<PendingMap<RequestId, oneshot::Sender<StrictResponse>>>,
     item_watchers: item_watch::ItemWatchers,
     feed_subscribers: change_feed::FeedSubscribers,
     complete_indexes: indexes::CompleteIndexes,
@@ -199,8 +199,8 @@ pub struct Node {
     /// runtime.
     runtime: tokio::runtime::Handle,
     /// Whether the Tokio runtime is single-threaded. If so, client requests are queued and
-    /// processed in batches, which saves about 10% CPU through cache locality. With several
-    /// threads, batching would make the others wait.
+    /// processed in batches, which saves about 10% CPU through cache locality. On a multi-threaded
+    /// runtime, one thread's batch would block the other threads.
     is_single_threaded: bool,
     /// Serializes read-modify-write changes to the catalog and membership.
     admin_lock: tokio::sync::Mutex<()>,
@@ -246,12 +246,12 @@ impl Node {
             rate_limits: Mutex::default(),
             transport: OnceLock::new(),
             inbox: Arc::default(),
-            pending_items: Mutex::default(),
+            pending_item_requests: Mutex::default(),
             pending_catalog_changes: Mutex::default(),
             pending_scans: Mutex::default(),
             pending_feed_reads: Mutex::default(),
             pending_checksums: Mutex::default(),
-            pending_strict: Mutex::default(),
+            pending_strict_requests: Mutex::default(),
             item_watchers: item_watch::ItemWatchers::default(),
             feed_subscribers: change_feed::FeedSubscribers::default(),
             complete_indexes: indexes::CompleteIndexes::default(),
@@ -319,7 +319,7 @@ impl Node {
     /// Steps the state machine with several inputs in order, then executes their effects.
     pub fn step_all(&self, inputs: impl IntoIterator<Item = Input>) {
         // Take the buffers out of the thread-local, so that a reentrant call gets its own empty
-        // ones.
+        // buffers.
         let mut buffers = STEP_BUFFERS.take();
         {
             let mut machine = self.machine.lock();
@@ -355,8 +355,8 @@ impl Node {
         self.execute_effects(effects, inline_replies);
         while !inline_replies.is_empty() {
             let mut machine = self.machine.lock();
-            // Inline replies reuse the state machine's current time instead of reading the clock
-            // again.
+            // Process the replies of inline (synchronous) store reads at the state machine's
+            // current time, to avoid reading the clock again.
             let now = machine.now();
             machine.step_all(now, inline_replies.drain(..), effects);
             drop(machine);
@@ -364,8 +364,9 @@ impl Node {
         }
     }
 
-    /// Queues an input for batch processing by the inbox task. Stepping directly on a store thread
-    /// would block it on the state machine lock and wake another thread for each resulting message.
+    /// Queues an input for batch processing by the inbox task. Running the state machine directly
+    /// would block the calling store thread on the lock and wake another thread for each resulting
+    /// message.
     fn enqueue_input(&self, input: Input) {
         self.inbox.push(input);
     }
@@ -390,8 +391,8 @@ impl Node {
                         // full disk once.
                         if let Err(error) = reply
                             && !matches!(error, StoreError::Overloaded | StoreError::Full)
-                            // Errors are expected during shutdown, when the store is closed.
-                            // Acknowledged writes are unaffected.
+                            // Do not log errors during shutdown: the store is closed, so errors are
+                            // expected. Acknowledged writes are unaffected.
                             && !is_stopping
                         {
                             tracing::error!(%error, "store request failed");
@@ -403,26 +404,26 @@ impl Node {
                         continue;
                     }
                     let node = self.to_arc();
-                    let done = move |reply: Result<StoreReply, StoreError>| {
+                    let on_complete = move |reply: Result<StoreReply, StoreError>| {
                         log_error(&reply);
                         node.enqueue_input(Input::StoreResult { job, reply });
                     };
-                    self.services.store.submit(request, Box::new(done));
+                    self.services.store.submit(request, Box::new(on_complete));
                 }
                 Effect::RunModule { job, request } => {
                     let node = self.to_arc();
                     let start_us = self.services.clock.now().wall_us;
-                    let done = move |reply, fuel| {
+                    let on_complete = move |reply, fuel| {
                         let time_us = node.services.clock.now().wall_us.saturating_sub(start_us);
                         node.services.metrics.record_module_latency(time_us as f64 / 1e6);
                         let cost = ModuleCost { fuel, time_us };
                         node.enqueue_input(Input::ModuleResult { job, reply, cost });
                     };
-                    self.services.module_runner.submit(request, Box::new(done));
+                    self.services.module_runner.submit(request, Box::new(on_complete));
                 }
                 Effect::Respond { request, response } => {
-                    if let Some(client) = lock(&self.pending_items).remove(&request) {
-                        // The send fails only if the client has disconnected.
+                    if let Some(client) = lock(&self.pending_item_requests).remove(&request) {
+                        // Ignore a failed send, which only means that the client has disconnected.
                         let _ignored = client.send(response);
                     }
                 }
@@ -493,9 +494,9 @@ impl Node {
 
     fn log_members(&self) {
         let members = cluster_events::describe_members(&self.machine.lock());
-        let mut logged = lock(&self.logged_members);
-        cluster_events::log_member_changes(&logged, &members);
-        *logged = members;
+        let mut logged_members = lock(&self.logged_members);
+        cluster_events::log_member_changes(&logged_members, &members);
+        *logged_members = members;
     }
 
     fn refresh_catalog(&self) {
@@ -528,19 +529,19 @@ impl Node {
     /// Returns the partition for a partition key of `table`. Until a layout is known, returns a
     /// placeholder; the request is then rejected as not ready.
     pub fn partition(&self, table: &str, partition_key: &[u8]) -> Partition {
-        let cached = self.cached_partition_count.get().copied();
-        let partitions = cached.or_else(|| {
+        let cached_count = self.cached_partition_count.get().copied();
+        let partition_count = cached_count.or_else(|| {
             let machine = self.machine.lock();
-            let partitions = machine.ring()?.layout().partitions();
-            // Cache the count only once the node is ready. Before that it may still join a
-            // different cluster.
+            let partition_count = machine.ring()?.layout().partitions();
+            // Cache the partition count only once the node is ready. Until then, the node may still
+            // join a different cluster.
             if machine.readiness().is_ok() {
-                self.cached_partition_count.get_or_init(|| partitions);
+                self.cached_partition_count.get_or_init(|| partition_count);
             }
-            Some(partitions)
+            Some(partition_count)
         });
-        partitions.map_or_else(Partition::default, |partitions| {
-            RingPosition::from_key(table, partition_key).partition(partitions)
+        partition_count.map_or_else(Partition::default, |partition_count| {
+            RingPosition::from_key(table, partition_key).partition(partition_count)
         })
     }
 
@@ -563,15 +564,18 @@ impl Node {
 
     /// Returns the number of in-flight requests, including forwarded ones.
     pub fn in_flight_requests(&self) -> usize {
-        let unanswered = self.machine.lock().pending_request_count();
-        unanswered.max(lock(&self.pending_items).len() + lock(&self.pending_strict).len())
+        let pending_count = self.machine.lock().pending_request_count();
+        pending_count.max(
+            lock(&self.pending_item_requests).len() + lock(&self.pending_strict_requests).len(),
+        )
     }
 
     /// Submits a store request directly, bypassing the state machine, and awaits the reply.
     async fn call_store(&self, request: StoreRequest) -> Result<StoreReply, StoreError> {
-        let (done, reply) = oneshot::channel();
-        // The store executes the request even if this future is dropped.
-        let callback = Box::new(move |result| drop(done.send(result)));
+        let (reply_sender, reply) = oneshot::channel();
+        // Ignore a failed send: the store still executes the request after the caller has dropped
+        // this future.
+        let callback = Box::new(move |result| drop(reply_sender.send(result)));
         self.services.store.submit(request, callback);
         reply.await.unwrap_or_else(|_| Err(StoreError::Io("the store was closed".to_owned())))
     }

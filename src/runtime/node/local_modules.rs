@@ -10,16 +10,21 @@ impl Node {
     /// Loads any catalog modules that are stored locally but not loaded, such as after a restart or
     /// an upload that missed its quorum.
     pub(super) fn load_local_modules(&self, catalog: &Catalog) {
-        let loaded: BTreeSet<Digest> = self.services.modules.loaded_digests().into_iter().collect();
-        let missing: Vec<Digest> =
-            catalog.digests().into_iter().filter(|digest| !loaded.contains(digest)).collect();
-        if missing.is_empty() {
+        let loaded_digests: BTreeSet<Digest> =
+            self.services.modules.loaded_digests().into_iter().collect();
+        let missing_digests: Vec<Digest> = catalog
+            .digests()
+            .into_iter()
+            .filter(|digest| !loaded_digests.contains(digest))
+            .collect();
+        if missing_digests.is_empty() {
             return;
         }
         let node = self.to_arc();
         self.runtime.spawn_blocking(move || {
-            for digest in missing {
-                // A missing or corrupt module is fetched from a peer instead.
+            for digest in missing_digests {
+                // Skip a module that is missing or corrupt on disk. The node fetches such a module
+                // from a peer instead.
                 let Ok(Some(bytes)) = node.services.modules.bytes(digest) else {
                     continue;
                 };

@@ -1,7 +1,9 @@
-//! The lock around the state machine. A panic inside a step stops the process.
+//! The lock around the protocol state machine. A panic while the state machine processes an input
+//! stops the process.
 //!
-//! A step that panics leaves the machine half-updated. A Raft member could then vote or acknowledge
-//! entries in a way that contradicts what it persisted. A restart recovers from disk, as after a crash.
+//! Such a panic leaves the state machine half-updated. A Raft member could then vote or acknowledge
+//! entries in a way that contradicts its persisted state. A restart recovers from disk, as after a
+//! crash.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard};
@@ -9,14 +11,14 @@ use std::sync::{Mutex, MutexGuard};
 use kinfold_base::logging;
 use kinfold_protocol::machine::Machine;
 
-/// The exit code after a panic inside a step: `EX_SOFTWARE` of `sysexits.h`.
+/// The process exit code after a panic in the state machine: `EX_SOFTWARE` of `sysexits.h`.
 const EXIT_INTERNAL_ERROR: i32 = 70;
 
 /// Gives one thread at a time access to the state machine.
 pub(crate) struct MachineLock(Mutex<Machine>);
 
-/// Lock guard for the state machine. Every step needs a mutable borrow, so the guard knows whether
-/// a panic may have interrupted one.
+/// Lock guard for the state machine. Tracks mutable borrows, to detect whether a panic may have
+/// interrupted an update.
 pub(crate) struct MachineGuard<'m> {
     machine: MutexGuard<'m, Machine>,
     is_stepping: bool,
@@ -44,7 +46,8 @@ impl Deref for MachineGuard<'_> {
 
 impl DerefMut for MachineGuard<'_> {
     fn deref_mut(&mut self) -> &mut Machine {
-        // A step that a destructor starts during unwinding is not the one that panicked.
+        // Record the mutable access, unless the thread is already unwinding: an access from a
+        // destructor cannot have caused the panic.
         self.is_stepping |= !std::thread::panicking();
         &mut self.machine
     }
@@ -53,7 +56,8 @@ impl DerefMut for MachineGuard<'_> {
 impl Drop for MachineGuard<'_> {
     fn drop(&mut self) {
         if self.is_stepping && std::thread::panicking() {
-            // The lock is still held, so no other thread sees the inconsistent state machine.
+            // Exit while still holding the lock, so that no other thread sees the inconsistent
+            // state machine.
             tracing::error!(
                 "the state machine panicked (see the previous message), so the node stops; \
                  acknowledged writes are not affected. Restart the node, and please report this bug \

@@ -60,10 +60,10 @@ impl Drop for ConnectionGuard {
 pub struct Metrics {
     registry: Registry,
     requests: RequestMetrics,
-    in_flight: Gauge,
+    in_flight_requests: Gauge,
     read_siblings: Histogram,
-    fold_seconds: Histogram,
-    unauthorized: UnauthorizedCounter,
+    merge_latency: Histogram,
+    unauthorized_requests: UnauthorizedCounter,
     connections: Gauge,
     tables: TableMetrics,
     /// Collects another component's metrics at scrape time.
@@ -88,17 +88,21 @@ impl Metrics {
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("kinfold");
         let requests = RequestMetrics::new(&mut registry);
-        let in_flight = Gauge::default();
-        registry.register("requests_in_flight", "HTTP requests in flight", in_flight.clone());
+        let in_flight_requests = Gauge::default();
+        registry.register(
+            "requests_in_flight",
+            "HTTP requests in flight",
+            in_flight_requests.clone(),
+        );
         let read_siblings = Histogram::new(SIBLING_COUNT_BUCKETS);
         registry.register("read_siblings", "Siblings per read", read_siblings.clone());
-        let fold_seconds = latency_histogram();
+        let merge_latency = latency_histogram();
         registry.register(
             "fold_seconds",
             "Merge latency, including queue time",
-            fold_seconds.clone(),
+            merge_latency.clone(),
         );
-        let unauthorized = UnauthorizedCounter::new(&mut registry);
+        let unauthorized_requests = UnauthorizedCounter::new(&mut registry);
         let connections = Gauge::default();
         registry.register(
             "connections",
@@ -108,10 +112,10 @@ impl Metrics {
         Metrics {
             registry,
             requests,
-            in_flight,
+            in_flight_requests,
             read_siblings,
-            fold_seconds,
-            unauthorized,
+            merge_latency,
+            unauthorized_requests,
             connections,
             tables: TableMetrics::new(),
             collector: OnceLock::new(),
@@ -120,7 +124,7 @@ impl Metrics {
 
     /// Records the start of a request. Must be paired with [`Self::request_finished`].
     pub fn request_started(&self) {
-        self.in_flight.inc();
+        self.in_flight_requests.inc();
     }
 
     /// Records a completed request. Status 499 means that the client disconnected.
@@ -131,7 +135,7 @@ impl Metrics {
         code: &'static str,
         seconds: f64,
     ) {
-        self.in_flight.dec();
+        self.in_flight_requests.dec();
         self.requests.count(kind, status, code);
         self.requests.observe(kind, seconds);
     }
@@ -143,7 +147,7 @@ impl Metrics {
 
     /// Records a request whose access key is missing or does not permit `action`.
     pub fn record_unauthorized(&self, action: &'static str, reason: &'static str) {
-        self.unauthorized.increment(action, reason);
+        self.unauthorized_requests.increment(action, reason);
     }
 
     /// Records the number of siblings found by a client read.
@@ -153,7 +157,7 @@ impl Metrics {
 
     /// Records the latency of a module call, including queueing.
     pub fn record_module_latency(&self, seconds: f64) {
-        self.fold_seconds.observe(seconds);
+        self.merge_latency.observe(seconds);
     }
 
     /// Counts a connection as open until the returned guard is dropped.
@@ -174,7 +178,7 @@ impl Metrics {
     }
 
     /// Returns the per-table metrics. `tables` must list all existing tables, because the counters
-    /// of others are discarded.
+    /// of unlisted tables are discarded.
     pub fn table_metrics<'t>(
         &self,
         tables: impl Iterator<Item = &'t Arc<Table>>,
@@ -184,7 +188,7 @@ impl Metrics {
 
     /// Registers a collector for another component's metrics. Only the first call has an effect.
     pub fn register_collector(&self, collector: MetricsCollector) {
-        // A repeated call would register the same collector, so ignore it.
+        // Ignore the error of a repeated call, which would register the same collector again.
         let _ignored = self.collector.set(collector);
     }
 
@@ -231,14 +235,14 @@ pub enum MetricSamples {
 /// A sample's label names and values.
 pub type Labels = Vec<(&'static str, String)>;
 
-fn escape(value: &str) -> String {
+fn escape_label_value(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 fn write_labels(out: &mut String, labels: &Labels) -> std::fmt::Result {
     for (index, (name, value)) in labels.iter().enumerate() {
         let separator = if index == 0 { '{' } else { ',' };
-        write!(out, "{separator}{name}=\"{}\"", escape(value))?;
+        write!(out, "{separator}{name}=\"{}\"", escape_label_value(value))?;
     }
     out.write_str(if labels.is_empty() { "" } else { "}" })
 }
@@ -371,7 +375,7 @@ pub fn module_metrics(module_stats: &BTreeMap<Digest, ModuleStats>) -> Vec<Metri
         MetricFamily {
             name: "kinfold_module_runs",
             help: "Calls of each module: merges, operations, views",
-            samples: MetricSamples::Counter(per_module(|module_stats| module_stats.folds)),
+            samples: MetricSamples::Counter(per_module(|module_stats| module_stats.calls)),
         },
         MetricFamily {
             name: "kinfold_module_failures",
@@ -394,7 +398,7 @@ pub fn reconciler_metrics(
     failure_states: &BTreeMap<Digest, ModuleHealth>,
 ) -> Vec<MetricFamily> {
     let label = |name: &str| vec![("name", name.to_owned())];
-    let sum = |select: &dyn Fn(Digest) -> u64| {
+    let sum_over_versions = |select: &dyn Fn(Digest) -> u64| {
         let reconcilers = catalog.reconcilers();
         let samples = reconcilers.map(|(name, definition)| {
             let digests = definition.modules.iter().map(|module| module.digest);
@@ -402,13 +406,13 @@ pub fn reconciler_metrics(
         });
         MetricSamples::Counter(samples.collect())
     };
-    let stat =
+    let module_stat =
         |digest, select: fn(&ModuleStats) -> u64| module_stats.get(&digest).map_or(0, select);
     let is_quarantined = |digest: Digest| {
         let failure_state = failure_states.get(&digest);
         failure_state.is_some_and(|failure_state| failure_state.quarantined_since_us.is_some())
     };
-    let regressed = catalog.reconcilers().map(|(name, definition)| {
+    let regression_samples = catalog.reconcilers().map(|(name, definition)| {
         let items = failure_states.get(&definition.current);
         let items = items.map_or(0, |failure_state| failure_state.regressed_items.len());
         (label(name), items as f64)
@@ -421,23 +425,25 @@ pub fn reconciler_metrics(
         MetricFamily {
             name: "kinfold_reconciler_runs",
             help: "Calls of each reconciler on this node: merges, operations, views",
-            samples: sum(&|digest| stat(digest, |stats| stats.folds)),
+            samples: sum_over_versions(&|digest| module_stat(digest, |stats| stats.calls)),
         },
         MetricFamily {
             name: "kinfold_reconciler_failures",
             help: "Runs of each reconciler that failed",
-            samples: sum(&|digest| stat(digest, |stats| stats.failures)),
+            samples: sum_over_versions(&|digest| module_stat(digest, |stats| stats.failures)),
         },
         MetricFamily {
             name: "kinfold_reconciler_fuel",
             help: "Fuel that each reconciler consumed",
-            samples: sum(&|digest| stat(digest, |stats| stats.fuel)),
+            samples: sum_over_versions(&|digest| module_stat(digest, |stats| stats.fuel)),
         },
         MetricFamily {
             name: "kinfold_reconciler_spared",
             help: "Requests that skipped a failing reconciler",
-            samples: sum(&|digest| {
-                failure_states.get(&digest).map_or(0, |failure_state| failure_state.short_circuited)
+            samples: sum_over_versions(&|digest| {
+                failure_states
+                    .get(&digest)
+                    .map_or(0, |failure_state| failure_state.short_circuit_count)
             }),
         },
         MetricFamily {
@@ -449,7 +455,7 @@ pub fn reconciler_metrics(
             name: "kinfold_reconciler_regressed_items",
             help: "Items that the current module of each reconciler rejects on this node, but \
                  another version accepts",
-            samples: MetricSamples::Gauge(regressed.collect()),
+            samples: MetricSamples::Gauge(regression_samples.collect()),
         },
     ]
 }
@@ -466,9 +472,9 @@ mod tests {
         metrics.request_started();
         metrics.request_started();
         metrics.request_finished(EndpointKind::Put, 503, "quorum_unmet", 0.02);
-        let completed =
+        let completed_requests =
             [(EndpointKind::Get, 200), (EndpointKind::Get, 204), (EndpointKind::Get, 200)];
-        for (kind, status) in completed {
+        for (kind, status) in completed_requests {
             metrics.request_started();
             metrics.request_finished(kind, status, "", 0.02);
         }
@@ -496,9 +502,9 @@ mod tests {
             ..Counters::default()
         }));
         let digest = Digest::of(b"module");
-        let module_stats = ModuleStats { folds: 9, failures: 8, ..ModuleStats::default() };
+        let module_stats = ModuleStats { calls: 9, failures: 8, ..ModuleStats::default() };
         extra_families.extend(module_metrics(&BTreeMap::from([(digest, module_stats)])));
-        let module = format!("kinfold_module_failures_total{{digest=\"{digest}\"}} 8");
+        let module_line = format!("kinfold_module_failures_total{{digest=\"{digest}\"}} 8");
         extra_families.push(MetricFamily {
             name: "kinfold_escaped",
             help: "Names that need escapes",
@@ -521,7 +527,7 @@ mod tests {
             "kinfold_requests_in_flight 1",
             "kinfold_quorums_total{outcome=\"met\"} 6",
             "kinfold_folds_total{for=\"write\"} 4",
-            &module,
+            &module_line,
             "kinfold_read_siblings_bucket{le=\"3.0\"} 1",
             "kinfold_read_repairs_total 1",
             "kinfold_hints_stored_total 3",

@@ -55,7 +55,7 @@ impl ModuleRegistry for NoModules {
 }
 
 impl ModuleRunner for NoModules {
-    fn submit(&self, _: ModuleRequest, done: kinfold_reconcile::ModuleCallback) {
-        done(ModuleResponse::Missing, 0);
+    fn submit(&self, _: ModuleRequest, on_complete: kinfold_reconcile::ModuleCallback) {
+        on_complete(ModuleResponse::Missing, 0);
     }
 }

@@ -12,7 +12,8 @@ use kinfold_protocol::message::Rejection;
 
 use crate::{AdminError, Node};
 
-/// Time allowed for the surviving nodes to reconfigure: many times the few disk commits needed.
+/// Timeout for the surviving nodes to reconfigure their Raft groups. Generous, because
+/// reconfiguration needs only a few disk commits.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks for the completion of a forced reconfiguration.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -30,30 +31,30 @@ pub struct RecoveryResult {
 impl Node {
     /// Removes permanently lost nodes, given by name or id, after forcibly reconfiguring the Raft
     /// groups that need it.
-    pub async fn recover(&self, lost: &[&str]) -> Result<RecoveryResult, AdminError> {
+    pub async fn recover(&self, lost_members: &[&str]) -> Result<RecoveryResult, AdminError> {
         let _guard = self.admin_lock.lock().await;
         self.ensure_ready()?;
-        let lost = self.resolve_lost_members(lost)?;
-        let nodes = lost.iter().map(|(node, _)| *node).collect();
+        let lost_members = self.resolve_lost_members(lost_members)?;
+        let nodes = lost_members.iter().map(|(node, _)| *node).collect();
         let partitions = self.force_reconfiguration(nodes).await?;
-        for (node, name) in &lost {
+        for (node, name) in &lost_members {
             self.update_cluster_state(|machine, now| machine.remove(now, *node))
                 .await?
                 .map_err(AdminError::Remove)?;
             tracing::warn!(node = %self.name(), member = %name, "removed a permanently lost member");
         }
         Ok(RecoveryResult {
-            lost_nodes: lost.into_iter().map(|(_, name)| name).collect(),
+            lost_nodes: lost_members.into_iter().map(|(_, name)| name).collect(),
             partitions,
         })
     }
 
-    /// Resolves names or ids to members. Fails if any of them is up, or if any other member is
-    /// down.
+    /// Looks up the lost members by name or id. Fails if a listed member is up, or if an unlisted
+    /// member is down.
     fn resolve_lost_members(&self, lost: &[&str]) -> Result<Vec<(NodeId, Arc<str>)>, AdminError> {
         let machine = self.machine.lock();
         let membership = machine.membership();
-        let mut resolved = Vec::new();
+        let mut lost_members = Vec::new();
         for name in lost {
             let mut members = membership.members();
             let member = members
@@ -63,9 +64,9 @@ impl Node {
                 let name = member.name.clone();
                 return Err(AdminError::Remove(RemoveError::NodeIsUp { name }));
             }
-            resolved.push((member.node, member.name.clone()));
+            lost_members.push((member.node, member.name.clone()));
         }
-        let is_unlisted = |node: NodeId| resolved.iter().all(|(lost, _)| *lost != node);
+        let is_unlisted = |node: NodeId| lost_members.iter().all(|(lost, _)| *lost != node);
         let other_down_members = membership.members().filter(|member| {
             let is_down = member.status != MemberStatus::Removed && !machine.is_up(member.node);
             is_down && is_unlisted(member.node)
@@ -73,7 +74,7 @@ impl Node {
         let other_down_members: Vec<&str> =
             other_down_members.map(|member| &*member.name).collect();
         if other_down_members.is_empty() {
-            Ok(resolved)
+            Ok(lost_members)
         } else {
             Err(AdminError::Rejected(Rejection::NotReady(format!(
                 "{} does not respond either, and may have the lost nodes' data; start it, or \
@@ -85,12 +86,12 @@ impl Node {
 
     /// Forcibly reconfigures the Raft groups without the lost nodes, and returns the affected
     /// partitions.
-    async fn force_reconfiguration(&self, lost: Vec<NodeId>) -> Result<Vec<u32>, AdminError> {
-        let recover = |lost| {
-            let effects = self.machine.lock().recover_strict(self.services.clock.now(), lost);
+    async fn force_reconfiguration(&self, lost_nodes: Vec<NodeId>) -> Result<Vec<u32>, AdminError> {
+        let recover = |lost_nodes| {
+            let effects = self.machine.lock().recover_strict(self.services.clock.now(), lost_nodes);
             self.run_effects(effects);
         };
-        recover(Some(lost));
+        recover(Some(lost_nodes));
         let completion = async {
             loop {
                 if let Some(partitions) = self.machine.lock().recovered_partitions() {

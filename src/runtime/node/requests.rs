@@ -25,7 +25,7 @@ impl Node {
     pub fn execute_item(&self, item: ItemRequest) -> impl Future<Output = Response> + use<> {
         let pending_response = (!self.draining.load(Ordering::Relaxed)).then(|| {
             let (input, pending_response) =
-                self.register_request(item, &mut lock(&self.pending_items));
+                self.register_request(item, &mut lock(&self.pending_item_requests));
             self.submit_input(input);
             pending_response
         });
@@ -49,12 +49,12 @@ impl Node {
         if self.draining.load(Ordering::Relaxed) {
             return items.iter().map(|_| shutting_down_response()).collect();
         }
-        let (input, pending_responses): (Vec<Input>, Vec<_>) = {
-            let pending = &mut lock(&self.pending_items);
+        let (inputs, pending_responses): (Vec<Input>, Vec<_>) = {
+            let pending_requests = &mut lock(&self.pending_item_requests);
             let items = items.into_iter();
-            items.map(|item| self.register_request(item, pending)).unzip()
+            items.map(|item| self.register_request(item, pending_requests)).unzip()
         };
-        self.step_all(input);
+        self.step_all(inputs);
         let mut responses = Vec::with_capacity(pending_responses.len());
         for pending_response in pending_responses {
             responses.push(pending_response.await);
@@ -66,33 +66,33 @@ impl Node {
     fn register_request(
         &self,
         item: ItemRequest,
-        pending: &mut PendingMap<RequestId, oneshot::Sender<Response>>,
+        pending_requests: &mut PendingMap<RequestId, oneshot::Sender<Response>>,
     ) -> (Input, impl Future<Output = Response> + use<>) {
-        let request = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
-        let (is_write, needed) = (!item.operation.is_read(), item.w);
-        let (client, response) = oneshot::channel();
-        pending.insert(request, client);
+        let request_id = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
+        let (is_write, write_quorum) = (!item.operation.is_read(), item.w);
+        let (response_sender, response) = oneshot::channel();
+        pending_requests.insert(request_id, response_sender);
         let pending_response = async move {
             match response.await {
                 Ok(response) => response,
                 // The node is shutting down, so the write's outcome is unknown.
                 Err(_) if is_write => Response::Rejected(Rejection::QuorumUnmet {
-                    needed,
+                    needed: write_quorum,
                     got: 0,
                     may_be_stored: true,
                 }),
                 Err(_) => shutting_down_response(),
             }
         };
-        (Input::Client { request, item }, pending_response)
+        (Input::Client { request: request_id, item }, pending_response)
     }
 
     /// Fails if any member's release predates scans and batches. `feature` names the operation in
     /// the error.
     pub fn require_scan_support(&self, feature: &str) -> Result<(), Rejection> {
         let machine = self.machine.lock();
-        let outdated = machine.membership().members_below_format(SCAN_FORMAT_VERSION);
-        let names: Vec<&str> = outdated.map(|member| &*member.name).collect();
+        let outdated_members = machine.membership().members_below_format(SCAN_FORMAT_VERSION);
+        let names: Vec<&str> = outdated_members.map(|member| &*member.name).collect();
         if names.is_empty() {
             return Ok(());
         }
@@ -117,10 +117,10 @@ impl Node {
     ) -> Result<ChangeFeedPage, Rejection> {
         let table = query.table;
         let changes = match self.strict_table(table) {
-            Some(strict) => self.strict_changes(&strict, query).await?,
+            Some(strict_table) => self.strict_changes(&strict_table, query).await?,
             None => {
-                let input = |request| Input::Changes { request, params: query };
-                self.call_machine(&self.pending_feed_reads, input).await?
+                let build_input = |request| Input::Changes { request, params: query };
+                self.call_machine(&self.pending_feed_reads, build_input).await?
             }
         };
         let lag_us = match changes.items.last().filter(|_| changes.has_more) {
@@ -137,17 +137,17 @@ impl Node {
         &self,
         query: BucketHashRequest,
     ) -> Result<BucketHashes, Rejection> {
-        let input = |request| Input::BucketHashes { request, params: query };
-        self.call_machine(&self.pending_checksums, input).await
+        let build_input = |request| Input::BucketHashes { request, params: query };
+        self.call_machine(&self.pending_checksums, build_input).await
     }
 
     /// Scans one page of an eventual or strict table.
     pub async fn scan_page(&self, query: ScanPageRequest) -> Result<ScanPage, Rejection> {
-        if let Some(strict) = self.strict_table(query.table) {
-            return self.scan_strict_page(&strict, query).await;
+        if let Some(strict_table) = self.strict_table(query.table) {
+            return self.scan_strict_page(&strict_table, query).await;
         }
-        let input = |request| Input::ScanPage { request, params: query };
-        self.call_machine(&self.pending_scans, input).await
+        let build_input = |request| Input::ScanPage { request, params: query };
+        self.call_machine(&self.pending_scans, build_input).await
     }
 
     /// Registers a response channel in `channels`, submits the request to the state machine and
@@ -155,16 +155,16 @@ impl Node {
     async fn call_machine<T>(
         &self,
         channels: &ResponseChannels<Result<T, Rejection>>,
-        input: impl FnOnce(RequestId) -> Input,
+        build_input: impl FnOnce(RequestId) -> Input,
     ) -> Result<T, Rejection> {
-        let shutting_down = || Rejection::NotReady("the node is shutting down".to_owned());
+        let shutdown_rejection = || Rejection::NotReady("the node is shutting down".to_owned());
         if self.draining.load(Ordering::Relaxed) {
-            return Err(shutting_down());
+            return Err(shutdown_rejection());
         }
-        let request = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
+        let request_id = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
         let (sender, receiver) = oneshot::channel();
-        lock(channels).insert(request, sender);
-        self.step(input(request));
-        receiver.await.unwrap_or_else(|_| Err(shutting_down()))
+        lock(channels).insert(request_id, sender);
+        self.step(build_input(request_id));
+        receiver.await.unwrap_or_else(|_| Err(shutdown_rejection()))
     }
 }

@@ -17,8 +17,8 @@ use tokio::sync::oneshot;
 
 use crate::{Node, lock};
 
-/// Maximum wait for Raft leadership transfers at shutdown. Far more than they need, but short
-/// compared with the grace period for in-flight requests.
+/// Maximum wait for Raft leadership transfers at shutdown. Far longer than a transfer takes, but
+/// short compared with the grace period for in-flight requests.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks for the completion of a status query or leadership transfer.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -31,14 +31,14 @@ const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, Default)]
 pub struct StrictTablesStatus {
     /// The reason that strict tables are not ready yet, or `None` if they are.
-    pub not_ready: Option<String>,
+    pub not_ready_reason: Option<String>,
     /// The partitions that clients can neither read nor write.
     pub unavailable: DegradedPartitions,
     /// The partitions with too few healthy replicas, including the unavailable ones.
     pub under_replicated: DegradedPartitions,
 }
 
-/// Partitions with missing replicas, and the nodes responsible.
+/// Partitions with missing replicas, and the nodes that should hold those replicas.
 #[derive(Clone, Debug, Default)]
 pub struct DegradedPartitions {
     pub partitions: Vec<u32>,
@@ -87,10 +87,10 @@ impl Node {
             return items.iter().map(|_| shutting_down_response()).collect();
         }
         let items = items.into_iter();
-        let (input, pending_responses): (Vec<Input>, Vec<_>) =
+        let (inputs, pending_responses): (Vec<Input>, Vec<_>) =
             items.map(|item| self.register_strict_request(item)).unzip();
-        if !input.is_empty() {
-            self.step_all(input);
+        if !inputs.is_empty() {
+            self.step_all(inputs);
         }
         let mut responses = Vec::with_capacity(pending_responses.len());
         for pending_response in pending_responses {
@@ -105,9 +105,9 @@ impl Node {
         item: StrictItemRequest,
     ) -> (Input, impl Future<Output = Response> + use<>) {
         let is_read = item.kind.is_read();
-        let request = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
-        let (client, response) = oneshot::channel();
-        lock(&self.pending_strict).insert(request, client);
+        let request_id = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
+        let (response_sender, response) = oneshot::channel();
+        lock(&self.pending_strict_requests).insert(request_id, response_sender);
         let pending_response = async move {
             match response.await {
                 Ok(response) => response,
@@ -116,25 +116,25 @@ impl Node {
             }
         };
         let item = Box::new(item);
-        (Input::Strict { request, item }, pending_response)
+        (Input::Strict { request: request_id, item }, pending_response)
     }
 
     /// Completes a strict request. The response is discarded if the client has disconnected.
     pub(super) fn send_strict_response(&self, request: RequestId, response: Response) {
-        if let Some(client) = lock(&self.pending_strict).remove(&request) {
+        if let Some(client) = lock(&self.pending_strict_requests).remove(&request) {
             let _ignored = client.send(response);
         }
     }
 
-    /// Returns the effective replication factor of strict tables, limited by the node count, and
-    /// the configured one.
+    /// Returns the effective and the configured replication factor of strict tables. The effective
+    /// factor is capped at the node count.
     pub fn strict_replica_counts(&self) -> (u32, u32) {
         let machine = self.machine.lock();
         let Some(layout) = machine.membership().layout() else {
             return (1, 1);
         };
-        let nodes = u32::try_from(layout.nodes().len()).unwrap_or(u32::MAX);
-        (layout.replicas().min(nodes), layout.replicas())
+        let node_count = u32::try_from(layout.nodes().len()).unwrap_or(u32::MAX);
+        (layout.replicas().min(node_count), layout.replicas())
     }
 
     /// Queries all nodes for the health of their Raft groups. Returns `None` if there are no strict
@@ -146,8 +146,11 @@ impl Node {
         let query = match query {
             StrictStatusQuery::NoStrictTables => return None,
             StrictStatusQuery::NotReady(reason) => {
-                let not_ready = Some(reason);
-                return Some(StrictTablesStatus { not_ready, ..StrictTablesStatus::default() });
+                let not_ready_reason = Some(reason);
+                return Some(StrictTablesStatus {
+                    not_ready_reason,
+                    ..StrictTablesStatus::default()
+                });
             }
             StrictStatusQuery::Pending(query) => query,
         };
@@ -159,20 +162,21 @@ impl Node {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        // The query completes quickly unless the node is shutting down.
+        // Apply a timeout, because the status query may never complete if the node is shutting
+        // down.
         tokio::time::timeout(STATUS_QUERY_TIMEOUT, completion).await.ok()
     }
 
     /// Returns the result of a status query with node names resolved, or `None` while it is in
     /// progress.
-    fn status_query_result(&self, query: u64) -> Option<StrictTablesStatus> {
+    fn status_query_result(&self, query_id: u64) -> Option<StrictTablesStatus> {
         let machine = self.machine.lock();
         let name_of = |node: &NodeId| {
             let member = machine.membership().member(*node);
             member.map_or_else(|| Arc::from(node.to_string()), |member| member.name.clone())
         };
         let mut status = StrictTablesStatus::default();
-        for group in machine.strict_status_result(query)? {
+        for group in machine.strict_status_result(query_id)? {
             status.under_replicated.add(group, name_of);
             if !group.is_available {
                 status.unavailable.add(group, name_of);

@@ -35,7 +35,7 @@ struct PageBuilder {
     request: ScanPageRequest,
     items: Vec<PageItem>,
     bytes: usize,
-    rows: u64,
+    rows_scanned: u64,
     cursor: ScanPosition,
 }
 
@@ -50,8 +50,8 @@ impl Node {
     /// Returns the table with this id, or `None` if it does not exist or is not strict.
     pub(super) fn strict_table(&self, id: TableId) -> Option<Arc<Table>> {
         let tables = self.tables();
-        let mut strict = tables.values().filter(|table| table.definition.is_strict());
-        strict.find(|table| table.id == id).cloned()
+        let mut strict_tables = tables.values().filter(|table| table.definition.is_strict());
+        strict_tables.find(|table| table.id == id).cloned()
     }
 
     /// Scans one page of a strict table.
@@ -61,18 +61,19 @@ impl Node {
         request: ScanPageRequest,
     ) -> Result<ScanPage, Rejection> {
         let start_ms = self.services.clock.now().monotonic_ms;
-        let partitions = self.partition_count();
-        let Some(last_partition) = partitions.checked_sub(1) else {
+        let partition_count = self.partition_count();
+        let Some(last_partition) = partition_count.checked_sub(1) else {
             return Err(Rejection::NotReady("no layout is known yet".to_owned()));
         };
         let last_partition = request.last_partition.0.min(last_partition);
-        // A single-partition page comes from one read, which keeps it a consistent snapshot.
+        // If the scan covers one partition, return the first non-empty read as the page, so that
+        // the page is a consistent snapshot.
         let is_single_partition = request.position.partition.0 == last_partition;
         let mut builder = PageBuilder {
             cursor: request.position.clone(),
             items: Vec::new(),
             bytes: 0,
-            rows: 0,
+            rows_scanned: 0,
             request,
         };
         let mut fan_out = 1;
@@ -81,9 +82,9 @@ impl Node {
             if elapsed_ms >= builder.request.timeout_ms {
                 return Err(self.quorum_unmet_error());
             }
-            let first = builder.cursor.partition.0;
-            let batch_end = last_partition.min(first.saturating_add(fan_out - 1));
-            let requests = (first..=batch_end).map(|partition| {
+            let batch_start = builder.cursor.partition.0;
+            let batch_end = last_partition.min(batch_start.saturating_add(fan_out - 1));
+            let requests = (batch_start..=batch_end).map(|partition| {
                 let remaining_ms = builder.request.timeout_ms - elapsed_ms;
                 builder.partition_request(table, Partition(partition), fan_out, remaining_ms)
             });
@@ -128,15 +129,15 @@ impl Node {
     ) -> Result<ValueResponse, String> {
         let (table, key, module_runner) =
             (table.clone(), key.clone(), self.services.module_runner.clone());
-        let rendered = self.runtime.spawn_blocking(move || {
+        let render_task = self.runtime.spawn_blocking(move || {
             render_with_module(&table, &key, set, |request| {
                 let (sender, receiver) = mpsc::channel();
-                let done = move |reply, _| drop(sender.send(reply));
-                module_runner.submit(request.clone(), Box::new(done));
+                let on_complete = move |reply, _| drop(sender.send(reply));
+                module_runner.submit(request.clone(), Box::new(on_complete));
                 receiver.recv().unwrap_or(ModuleResponse::Overloaded)
             })
         });
-        match rendered.await {
+        match render_task.await {
             Ok(Response::Value(value)) => Ok(value),
             Ok(Response::Siblings { reason, .. }) => Err(reason.unwrap_or_default()),
             Ok(_) => Err("the module rendered no value".to_owned()),
@@ -178,18 +179,18 @@ impl PageBuilder {
         timeout_ms: u64,
     ) -> StrictItemRequest {
         let request = &self.request;
-        let after = self.cursor.after.as_ref();
-        let after = after.filter(|_| partition == self.cursor.partition);
-        let range = match after {
-            Some(after) => request.range.clone().advance_past(after, request.reverse),
+        let after_key = self.cursor.after.as_ref();
+        let after_key = after_key.filter(|_| partition == self.cursor.partition);
+        let range = match after_key {
+            Some(after_key) => request.range.clone().advance_past(after_key, request.reverse),
             None => request.range.clone(),
         };
         // If the page is full, still request one item, to find out whether more follow.
-        let remaining = request.limit.saturating_sub(self.items.len() as u32);
+        let remaining_items = request.limit.saturating_sub(self.items.len() as u32);
         let scan = RangeScan {
             range,
             reverse: request.reverse,
-            limit: remaining.max(1),
+            limit: remaining_items.max(1),
             max_bytes: MAX_PAGE_BYTES / fan_out,
             projection: match (request.hash_only, request.raw) {
                 (true, _) => ScanProjection::Metadata,
@@ -200,7 +201,7 @@ impl PageBuilder {
         };
         StrictItemRequest {
             partition,
-            // Placeholder key: only its table id is used.
+            // Use a placeholder item key: the Raft group reads only the table id from the key.
             key: ItemKey::new(table.id, &[0], None),
             kind: RequestKind::Scan(scan),
             attempt: None,
@@ -215,7 +216,7 @@ impl PageBuilder {
             if self.items.len() >= self.request.limit as usize {
                 return PageProgress::Full(Some(self.cursor.clone()));
             }
-            self.rows += 1;
+            self.rows_scanned += 1;
             let buckets = self.request.buckets.as_ref();
             if buckets.is_none_or(|buckets| buckets.contains(&key)) {
                 self.bytes += size_bytes(&key, &item);
@@ -236,7 +237,7 @@ impl PageBuilder {
     }
 
     fn finish(self, next: Option<ScanPosition>) -> ScanPage {
-        ScanPage { items: self.items, next, rows_scanned: self.rows, source_node: None }
+        ScanPage { items: self.items, next, rows_scanned: self.rows_scanned, source_node: None }
     }
 }
 
@@ -246,7 +247,7 @@ pub(super) fn to_page_item(request: &ScanPageRequest, key: ItemKey, item: Item) 
     PageItem {
         key,
         written_at_us,
-        state: set.hash(),
+        state_hash: set.hash(),
         response: if request.raw {
             Response::Siblings { set, reason: None, raw: true }
         } else {

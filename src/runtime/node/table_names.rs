@@ -46,11 +46,11 @@ const BACKGROUND_TIMEOUT_MS: u64 = 5_000;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Interval at which the background task checks the catalog for changes.
 const CATALOG_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of polls after which names are synced even without a catalog change, in case a node
-/// crashed after reserving one.
+/// Number of catalog polls after which table name records are synced even without a catalog change,
+/// in case a node crashed after reserving a name.
 const POLLS_PER_FULL_SYNC: u32 = 120;
-/// Time allowed for the node that reserved a name to publish its table, before the background task
-/// does so.
+/// Time that a node has to add a table to the catalog after reserving the table's name. After that,
+/// the background task adds the table.
 const PUBLISH_GRACE_PERIOD_US: u64 = 60_000_000;
 /// Maximum number of name records read per scan page.
 const SCAN_PAGE_SIZE: u32 = 1_000;
@@ -132,19 +132,20 @@ impl NameRecord {
     }
 
     fn decode(item: &Item) -> Result<Self, TableNameError> {
-        let unreadable = |reason: String| TableNameError::UnreadableRecord(reason);
-        let mut document: Value =
-            serde_json::from_slice(&item.value).map_err(|error| unreadable(error.to_string()))?;
+        let unreadable_error = |reason: String| TableNameError::UnreadableRecord(reason);
+        let mut document: Value = serde_json::from_slice(&item.value)
+            .map_err(|error| unreadable_error(error.to_string()))?;
         let incarnation = document["life"].as_u64();
         let definition = match document["definition"].take() {
             Value::Object(settings) => Some(
                 TableDefinition::from_json(settings)
-                    .map_err(|error| unreadable(error.to_string()))?,
+                    .map_err(|error| unreadable_error(error.to_string()))?,
             ),
             _ => None,
         };
         Ok(NameRecord {
-            incarnation: incarnation.ok_or_else(|| unreadable("missing incarnation".to_owned()))?,
+            incarnation: incarnation
+                .ok_or_else(|| unreadable_error("missing incarnation".to_owned()))?,
             definition,
         })
     }
@@ -156,8 +157,8 @@ pub(super) enum ReservationOutcome {
     Reserved(Box<NameReservation>),
     /// A table with this name already exists, and is now in this node's catalog.
     TableExists,
-    /// The Raft group does not exist or did not respond, so the eventual table is created without a
-    /// reservation.
+    /// The Raft group that stores table names does not exist or did not respond, so the eventually
+    /// consistent table is created without reserving its name.
     Skipped,
 }
 
@@ -178,7 +179,8 @@ fn is_definite_failure(error: &AdminError) -> bool {
 }
 
 impl Node {
-    /// Returns whether strict items can be used, which may be true even without any strict table.
+    /// Returns whether the cluster has strict tables or has bootstrapped its Raft groups. The
+    /// groups can exist without any strict table.
     pub fn has_strict_groups(&self) -> bool {
         self.catalog().has_strict_tables() || self.machine.lock().has_strict_groups()
     }
@@ -199,13 +201,13 @@ impl Node {
         let node = self.to_arc();
         // DynamoDB's `CreateTable` must never replace a table, even one that this node has only
         // just learned about.
-        let is_new = matches!(&change, CatalogChange::SetTable { definition, base: None, .. }
+        let is_create_only = matches!(&change, CatalogChange::SetTable { definition, base: None, .. }
             if definition.schema.is_some());
         // Run table creation and deletion in their own task, so that they complete even if the
         // client disconnects.
         let task = match &change {
             CatalogChange::SetTable { name, .. }
-                if is_new || self.catalog().table(name).is_none() =>
+                if is_create_only || self.catalog().table(name).is_none() =>
             {
                 self.runtime.spawn(async move { node.create_table(change, deadline_ms).await })
             }
@@ -248,9 +250,11 @@ impl Node {
         };
         let result = self.replicate_catalog_change(change, self.remaining_ms(deadline_ms)).await;
         match (reservation, result) {
-            // This request holds the reservation, so it created the table even if another node
-            // published it first.
-            (Some(_), Ok(applied)) => Ok(ChangeOutcome { created: true, changed: true, ..applied }),
+            // Report the table as created by this request, which holds the name reservation, even
+            // if another node added the table to the catalog first.
+            (Some(_), Ok(outcome)) => {
+                Ok(ChangeOutcome { was_created: true, was_changed: true, ..outcome })
+            }
             (Some(reservation), Err(error)) if is_definite_failure(&error) => {
                 self.cancel_reservation(&name, reservation).await;
                 Err(error)
@@ -273,9 +277,9 @@ impl Node {
         let is_strict = definition.is_some_and(TableDefinition::is_strict);
         let has_derived_rows =
             self.tables().get(&name).is_some_and(|table| table.creation_versions.is_some());
-        let applied = self.replicate_catalog_change(change, self.remaining_ms(deadline_ms)).await?;
-        // If a step below fails, it is completed by the next creation of this name or by
-        // `run_name_sync`.
+        let outcome = self.replicate_catalog_change(change, self.remaining_ms(deadline_ms)).await?;
+        // Drop the table's data and release its name. If this fails, `run_name_sync` or the next
+        // creation of a table with this name finishes the cleanup.
         if is_strict {
             let table = TableId::from_name(&name, incarnation);
             self.drop_table_in_groups(table, deadline_ms).await?;
@@ -292,7 +296,7 @@ impl Node {
         if is_strict {
             crate::admin::map_join_error(release_task.await)?;
         }
-        Ok(applied)
+        Ok(outcome)
     }
 
     /// Commits the table's drop in every Raft group, retrying until the deadline.
@@ -301,25 +305,30 @@ impl Node {
         table: TableId,
         deadline_ms: u64,
     ) -> Result<(), AdminError> {
-        let mut remaining: Vec<Partition> = (0..self.partition_count()).map(Partition).collect();
+        let mut remaining_groups: Vec<Partition> =
+            (0..self.partition_count()).map(Partition).collect();
         loop {
-            let request = |partition: &Partition| StrictItemRequest {
+            let drop_request = |partition: &Partition| StrictItemRequest {
                 partition: *partition,
-                // Placeholder key: only its table id is used.
+                // Use a placeholder item key: the Raft group reads only the table id from the key.
                 key: ItemKey::new(table, &[0], None),
                 kind: RequestKind::DropTable,
                 attempt: None,
                 timeout_ms: self.remaining_ms(deadline_ms),
             };
-            let responses =
-                self.execute_strict_batch(remaining.iter().map(request).collect()).await;
+            let responses = self
+                .execute_strict_batch(remaining_groups.iter().map(drop_request).collect())
+                .await;
             let mut responses = responses.iter();
-            remaining.retain(|_| !matches!(responses.next(), Some(Response::Written { .. })));
-            if remaining.is_empty() {
+            remaining_groups
+                .retain(|_| !matches!(responses.next(), Some(Response::Written { .. })));
+            if remaining_groups.is_empty() {
                 return Ok(());
             }
             if self.now_ms() >= deadline_ms {
-                return Err(AdminError::TableName(TableNameError::DropIncomplete(remaining.len())));
+                return Err(AdminError::TableName(TableNameError::DropIncomplete(
+                    remaining_groups.len(),
+                )));
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -360,8 +369,8 @@ impl Node {
         for _ in 0..MAX_CAS_ATTEMPTS {
             // Read before writing, so that a missing quorum causes a definite failure instead of an
             // ambiguous one.
-            let current = self.read_name_record(name, deadline_ms).await?;
-            let condition = match &current {
+            let current_record = self.read_name_record(name, deadline_ms).await?;
+            let condition = match &current_record {
                 None => Condition::Absent,
                 Some((version, record)) => {
                     self.apply_name_record(name, record).await?;
@@ -373,14 +382,14 @@ impl Node {
             if catalog.table(name).is_some() {
                 return Ok(ReservationOutcome::TableExists);
             }
-            let desired = NameRecord {
+            let new_record = NameRecord {
                 incarnation: catalog.next_generation(name, definition),
                 definition: Some(definition.clone()),
             };
             if let Some(version) =
-                self.write_name_record(name, &desired, condition, deadline_ms).await?
+                self.write_name_record(name, &new_record, condition, deadline_ms).await?
             {
-                let previous = current.map(|(_, record)| record);
+                let previous = current_record.map(|(_, record)| record);
                 return Ok(ReservationOutcome::Reserved(Box::new(NameReservation {
                     version,
                     previous,
@@ -390,7 +399,8 @@ impl Node {
         Err(AdminError::Rejected(NodeRejection::Overloaded))
     }
 
-    /// Updates the local catalog from a name record, if the record has a newer incarnation.
+    /// Updates the local catalog from a table name record, if the record's incarnation is higher
+    /// than the catalog's.
     async fn apply_name_record(&self, name: &str, record: &NameRecord) -> Result<(), AdminError> {
         if self.catalog().generation(name) >= record.incarnation {
             return Ok(());
@@ -442,17 +452,19 @@ impl Node {
             return Ok(());
         }
         let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
-        let released = NameRecord { incarnation, definition: None };
+        let released_record = NameRecord { incarnation, definition: None };
         for _ in 0..MAX_CAS_ATTEMPTS {
             let condition = match self.read_name_record(name, deadline_ms).await? {
                 None => Condition::Absent,
-                Some((_, record)) if record.incarnation > incarnation || record == released => {
+                Some((_, record))
+                    if record.incarnation > incarnation || record == released_record =>
+                {
                     return Ok(());
                 }
                 Some((version, _)) => Condition::VersionIn(vec![version]),
             };
             let new_version =
-                self.write_name_record(name, &released, condition, deadline_ms).await?;
+                self.write_name_record(name, &released_record, condition, deadline_ms).await?;
             if new_version.is_some() {
                 return Ok(());
             }
@@ -554,33 +566,35 @@ impl Node {
     async fn sync_name_records(&self, entries: &[CatalogNameEntry]) -> Result<(), AdminError> {
         let records = self.scan_name_records().await?;
         for (name, incarnation, table_exists) in entries {
-            let (version, stored) = match records.get(&**name) {
+            let (version, stored_record) = match records.get(&**name) {
                 Some((item, records)) => (Some(item.version), Some(records)),
                 None => (None, None),
             };
-            let recorded_incarnation = stored.map_or(0, |stored| stored.incarnation);
-            let has_table = stored.is_some_and(|stored| stored.definition.is_some());
+            let recorded_incarnation =
+                stored_record.map_or(0, |stored_record| stored_record.incarnation);
+            let has_table =
+                stored_record.is_some_and(|stored_record| stored_record.definition.is_some());
             if recorded_incarnation > *incarnation
                 || recorded_incarnation == *incarnation && has_table == *table_exists
             {
                 continue;
             }
             if !table_exists {
-                if let Some(stored) = stored {
+                if let Some(stored_record) = stored_record {
                     let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
-                    self.finish_interrupted_drop(name, stored, deadline_ms).await?;
+                    self.finish_interrupted_drop(name, stored_record, deadline_ms).await?;
                 }
                 self.release_name(name, *incarnation).await?;
                 continue;
             }
-            let current = NameRecord {
+            let new_record = NameRecord {
                 incarnation: *incarnation,
                 definition: self.catalog().table(name).cloned(),
             };
             let condition =
                 version.map_or(Condition::Absent, |version| Condition::VersionIn(vec![version]));
             let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
-            self.write_name_record(name, &current, condition, deadline_ms).await?;
+            self.write_name_record(name, &new_record, condition, deadline_ms).await?;
         }
         let now_us = self.services.clock.now().wall_us;
         for (name, (item, records)) in &records {

@@ -23,8 +23,8 @@ const TICK_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval at which changes in peer liveness are logged.
 const LIVENESS_LOG_INTERVAL_MS: u64 = 1_000;
 
-/// Interval at which rate limit usage is sent to peers. In between, each peer can admit the same
-/// amount again.
+/// Interval at which rate limit usage is broadcast to peers. Between broadcasts, nodes admit
+/// requests independently and can jointly exceed a limit.
 const USAGE_BROADCAST_INTERVAL_MS: u64 = 1_000;
 
 /// Queue of inputs for the state machine from clients and other threads. It is bounded indirectly,
@@ -32,7 +32,7 @@ const USAGE_BROADCAST_INTERVAL_MS: u64 = 1_000;
 #[derive(Default)]
 pub(super) struct Inbox {
     queue: Mutex<InputQueue>,
-    arrived: Notify,
+    input_signal: Notify,
 }
 
 #[derive(Default)]
@@ -53,7 +53,7 @@ impl Inbox {
         queue.inputs.push(input);
         drop(queue);
         if was_empty {
-            self.arrived.notify_one();
+            self.input_signal.notify_one();
         }
     }
 
@@ -108,7 +108,7 @@ where
 async fn process_inbox(inbox: Arc<Inbox>, node: Weak<Node>) {
     let mut inputs = Vec::new();
     loop {
-        inbox.arrived.notified().await;
+        inbox.input_signal.notified().await;
         let Some(node) = node.upgrade() else { return };
         node.step_with_inbox(&mut inputs);
     }
@@ -121,7 +121,7 @@ async fn run_ticker(node: Weak<Node>, on_join: Arc<Mutex<impl Fn(ClusterId)>>) {
     let mut last_usage_broadcast_ms = 0;
     let mut last_liveness_check_ms = 0;
     let mut previous_liveness = cluster_events::PeerLiveness::new();
-    let mut reason = None;
+    let mut not_ready_reason = None;
     let mut ticks = tokio::time::interval(TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -142,7 +142,7 @@ async fn run_ticker(node: Weak<Node>, on_join: Arc<Mutex<impl Fn(ClusterId)>>) {
             cluster_events::log_liveness_changes(&previous_liveness, &liveness);
             previous_liveness = liveness;
         }
-        node.log_readiness_change(&mut reason);
+        node.log_readiness_change(&mut not_ready_reason);
         if !has_reported_join {
             let cluster = node.machine.lock().membership().cluster();
             if let Some(cluster) = cluster {
@@ -160,10 +160,10 @@ impl Node {
     pub fn is_maintenance_leader(&self) -> bool {
         let machine = self.machine.lock();
         let local_id = machine.membership().me().node;
-        let is_first = |node: NodeId| node >= local_id || !machine.is_up(node);
+        let has_priority_over = |node: NodeId| node >= local_id || !machine.is_up(node);
         machine.has_strict_groups()
             && machine.readiness().is_ok()
-            && machine.membership().members().all(|member| is_first(member.node))
+            && machine.membership().members().all(|member| has_priority_over(member.node))
     }
 }
 
@@ -216,8 +216,8 @@ mod tests {
         }
     }
 
-    /// Starts a node. Once `rng_should_panic` is set, the next step that draws a random number
-    /// panics.
+    /// Starts a node whose state machine panics on its next random number once `rng_should_panic`
+    /// is set.
     fn start_node(clock: Arc<PanickingClock>, rng_should_panic: Arc<AtomicBool>) -> Arc<Node> {
         let identity = NodeIdentity {
             name: "n1".into(),
@@ -293,7 +293,8 @@ mod tests {
     /// Environment variable that selects the task in which the test's child process panics.
     const PANIC_TASK_ENV_VAR: &str = "KINFOLD_TEST_PANIC_IN";
 
-    /// Makes a step panic in the given task. Returns only if the process survives that.
+    /// Makes the state machine panic in the given task. Returns only if the process survives the
+    /// panic.
     async fn panic_in(task: &str) {
         kinfold_base::logging::init("error", kinfold_base::logging::LogFormat::Text)
             .expect("a log");
@@ -308,8 +309,9 @@ mod tests {
             attempt: None,
             timeout_ms: 1_000,
         };
-        // A strict request draws its id, and a tick draws the time of the next gossip round. The runtime
-        // has one thread, so no tick runs between these lines.
+        // Trigger the panicking RNG: a strict request generates a random id, and a tick picks a
+        // random time for the next gossip round. The runtime has one thread, so no tick can run
+        // before the request is submitted.
         match task {
             "handler" => {
                 let step =
@@ -355,7 +357,8 @@ mod tests {
         node.apply_config_tables(tables).await.expect("a table");
         wait_until(|| node.tables().contains_key("carts")).await;
         let has_panicked = || !clock.should_panic.load(Ordering::SeqCst);
-        // The next clock read, which panics, is usually for the request and sometimes for a tick.
+        // Repeat the injected clock panic, because it usually hits the request but sometimes hits
+        // the tick task.
         for _ in 0..20 {
             clock.should_panic.store(true, Ordering::SeqCst);
             let request_task = {

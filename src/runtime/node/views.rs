@@ -21,15 +21,15 @@ pub struct ClusterView {
     pub node: Arc<str>,
     pub cluster: Option<String>,
     pub layout_version: u64,
-    /// Version of the layout used for reads. It lags the latest layout while data is being
-    /// rebalanced.
+    /// Version of the partition layout used for reads, which lags the latest layout during
+    /// rebalancing.
     pub read_layout_version: u64,
     pub members: Vec<MemberView>,
-    /// Number of partitions in the read layout with fewer live replicas than the replication
-    /// factor, or than the member count if that is lower.
-    pub under_replicated: u64,
-    /// Number of items stored on this node for partitions that it is not a primary of, including
-    /// those held as a fallback.
+    /// Number of partitions with fewer live replicas than the target: the replication factor,
+    /// capped at the cluster size.
+    pub under_replicated_partitions: u64,
+    /// Number of items that this node stores although it is not a primary replica of their
+    /// partitions. Includes items stored on behalf of unavailable nodes.
     pub misplaced_items: u64,
     /// The partition transfers to this node that are in progress.
     pub transfers: Vec<TransferView>,
@@ -53,13 +53,14 @@ pub struct MemberView {
     pub release: &'static str,
     /// The membership status: `joining`, `up`, `leaving` or `removed`.
     pub status: &'static str,
-    pub up: bool,
+    pub is_up: bool,
     pub zone: Arc<str>,
     pub weight: f64,
-    pub partitions: u64,
+    pub partition_count: u64,
     /// Number of hints that this node stores for handoff to the member.
-    pub hints: u64,
-    /// The member's clock minus this node's, estimated from gossip. `None` before the first round.
+    pub hint_count: u64,
+    /// The member's clock minus this node's clock, estimated from gossip. `None` before the first
+    /// gossip round.
     pub clock_offset_us: Option<i64>,
     /// The authentication settings that the member reports.
     pub security_status: SecurityStatus,
@@ -72,7 +73,7 @@ pub struct KeyPlacementView {
     pub position: RingPosition,
     pub partition: Partition,
     /// The key's preference list. The first `n` nodes are primaries.
-    pub preference: Vec<PreferenceListEntry>,
+    pub preference_list: Vec<PreferenceListEntry>,
 }
 
 /// The assignment of partitions to nodes, as returned by `GET /v1/cluster/ring`.
@@ -82,7 +83,7 @@ pub struct PartitionMapView {
     pub node: Arc<str>,
     pub cluster: Option<String>,
     /// Version of the layout used for reads.
-    pub layout: u64,
+    pub layout_version: u64,
     /// The name and address of each node in the layout.
     pub nodes: Vec<(Arc<str>, Arc<str>)>,
     /// The primaries of each partition in preference order, as indexes into `nodes`.
@@ -94,13 +95,13 @@ pub struct PartitionMapView {
 pub struct PreferenceListEntry {
     pub node: Arc<str>,
     pub address: Arc<str>,
-    pub up: bool,
-    pub primary: bool,
+    pub is_up: bool,
+    pub is_primary: bool,
 }
 
 impl Node {
-    /// Returns the approximate total size of an item's siblings if it is large and stored on this
-    /// node, otherwise 0.
+    /// Returns the approximate total size of an item's siblings. Returns 0 unless the local store
+    /// tracks the item as large.
     pub fn large_item_bytes(&self, key: &ItemKey) -> u64 {
         self.services.store.large_row_bytes(key)
     }
@@ -124,12 +125,12 @@ impl Node {
                 address: member.address.clone(),
                 release: release_name(member.wire_version),
                 status: member.status.as_str(),
-                up: machine.is_up(member.node),
+                is_up: machine.is_up(member.node),
                 zone: member.zone.clone(),
                 weight: f64::from(member.weight_milli) / 1000.0,
-                partitions: layout
+                partition_count: layout
                     .map_or(0, |layout| layout.partitions_of(member.node).count() as u64),
-                hints: machine.hint_count(member.node),
+                hint_count: machine.hint_count(member.node),
                 clock_offset_us: if member.node == local_id {
                     Some(0)
                 } else {
@@ -139,16 +140,16 @@ impl Node {
             })
             .collect();
         members.sort_by(|left, right| left.node.cmp(&right.node));
-        let under_replicated = membership.read_layout().map_or(0, |layout| {
+        let under_replicated_partitions = membership.read_layout().map_or(0, |layout| {
             let target_replicas = members.len().min(layout.replicas() as usize);
             (0..layout.partitions())
                 .filter(|&partition| {
                     // This node does not count as a live replica while it is being rebuilt.
-                    let live = layout.holders(Partition(partition)).filter(|&node| {
+                    let live_replicas = layout.holders(Partition(partition)).filter(|&node| {
                         machine.is_up(node)
                             && (node != local_id || membership.is_synced_for_reads())
                     });
-                    live.count() < target_replicas
+                    live_replicas.count() < target_replicas
                 })
                 .count() as u64
         });
@@ -172,7 +173,7 @@ impl Node {
             layout_version: layout.map_or(0, |layout| layout.version()),
             read_layout_version: membership.read_layout().map_or(0, |layout| layout.version()),
             members,
-            under_replicated,
+            under_replicated_partitions,
             misplaced_items: machine.misplaced_item_count(),
             transfers,
         }
@@ -195,7 +196,7 @@ impl Node {
         let position = RingPosition::from_key(table, partition_key);
         let partition = ring.partition(position);
         let membership = machine.membership();
-        let preference = ring
+        let preference_list = ring
             .preference(partition)
             .iter()
             .enumerate()
@@ -204,12 +205,12 @@ impl Node {
                 PreferenceListEntry {
                     node: member.map_or_else(|| node.to_string().into(), |m| m.name.clone()),
                     address: member.map_or_else(|| "".into(), |m| m.address.clone()),
-                    up: machine.is_up(node),
-                    primary: rank < definition.n as usize,
+                    is_up: machine.is_up(node),
+                    is_primary: rank < definition.n as usize,
                 }
             })
             .collect();
-        Some(KeyPlacementView { position, partition, preference })
+        Some(KeyPlacementView { position, partition, preference_list })
     }
 
     /// Returns the primaries of every partition, or `None` until a layout is known.
@@ -230,7 +231,7 @@ impl Node {
         Some(PartitionMapView {
             node: self.name.clone(),
             cluster,
-            layout: layout.version(),
+            layout_version: layout.version(),
             nodes,
             primaries: (0..layout.partitions())
                 .map(|partition| primaries(partition).iter().map(|&index| index.into()).collect())
@@ -266,25 +267,25 @@ impl Node {
             samples: MetricSamples::Gauge(samples),
         };
         let members = cluster.members.iter();
-        let access = members.clone().map(|member| {
+        let auth_mode_samples = members.clone().map(|member| {
             let mode = member.security_status.mode.to_string();
             let labels = vec![("node", member.node.to_string()), ("mode", mode)];
             (labels, 1.0)
         });
-        let up = members.map(|member| {
+        let liveness_samples = members.map(|member| {
             let labels = vec![("node", member.node.to_string())];
-            (labels, f64::from(u8::from(member.up)))
+            (labels, f64::from(u8::from(member.is_up)))
         });
         let member_families = [
             member_gauge(
                 "kinfold_member_access",
                 "How each member handles unauthenticated requests",
-                access.collect(),
+                auth_mode_samples.collect(),
             ),
             member_gauge(
                 "kinfold_member_up",
                 "Whether each member seems to be up from here",
-                up.collect(),
+                liveness_samples.collect(),
             ),
         ];
         let mut families = metrics::node_metrics(&NodeState {

@@ -15,18 +15,20 @@ use crate::registry::{LATEST_BUILT_INS, built_ins};
 
 /// The latest build of each changed built-in module, keyed by its released digest.
 static UPDATES_BY_DIGEST: LazyLock<Vec<(Digest, &[u8])>> = LazyLock::new(|| {
-    let released = built_ins().iter();
+    let released_builds = built_ins().iter();
     let newest = |name: &str, bytes: &[u8]| {
-        let mut changed = LATEST_BUILT_INS.iter().filter(|(_, newest)| *newest != bytes);
-        changed.find(|(candidate, _)| *candidate == name)
+        let mut changed_builds = LATEST_BUILT_INS.iter().filter(|(_, newest)| *newest != bytes);
+        changed_builds.find(|(candidate, _)| *candidate == name)
     };
-    released.filter_map(|(name, bytes)| Some((Digest::of(bytes), newest(name, bytes)?.1))).collect()
+    released_builds
+        .filter_map(|(name, bytes)| Some((Digest::of(bytes), newest(name, bytes)?.1)))
+        .collect()
 });
 
 /// Returns the updated binary to execute for `digest`, or `None` if the module has no update.
 pub fn latest_build(digest: Digest) -> Option<&'static [u8]> {
-    let found = UPDATES_BY_DIGEST.iter().find(|(candidate, _)| *candidate == digest);
-    found.map(|(_, latest_build)| *latest_build)
+    let entry = UPDATES_BY_DIGEST.iter().find(|(candidate, _)| *candidate == digest);
+    entry.map(|(_, latest_build)| *latest_build)
 }
 
 #[cfg(test)]
@@ -40,31 +42,40 @@ mod tests {
     use super::*;
     use crate::wasm::{Sandbox, SandboxLimits, run_blocking};
 
-    /// Appending this section changes a module's digest, so that the released binary runs instead
-    /// of its update.
+    /// An empty WebAssembly custom section. Appending it changes a built-in module's digest, so the
+    /// sandbox runs the released binary instead of substituting the latest build.
     const EMPTY_CUSTOM_SECTION: &[u8] = &[0, 2, 1, b'x'];
 
-    /// The built-ins that export the `editing` interface instead of `once`.
+    /// The built-in modules that export the WIT interface `editing` instead of the idempotency
+    /// interface `once`.
     const SEQUENCE_TYPES: [&str; 2] = ["text", "list"];
 
     struct ModuleBuilds {
         sandbox: Sandbox,
-        newest: Digest,
-        released: Digest,
+        latest_digest: Digest,
+        released_digest: Digest,
     }
 
     impl ModuleBuilds {
         fn load(name: &str) -> Self {
-            let found = built_ins().iter().find(|(candidate, _)| *candidate == name);
-            let (_, bytes) = found.expect("it is built in");
+            let entry = built_ins().iter().find(|(candidate, _)| *candidate == name);
+            let (_, bytes) = entry.expect("it is built in");
             let sandbox = Sandbox::new(SandboxLimits::default(), None).expect("a sandbox");
-            let newest = sandbox.load(bytes).expect("it runs");
-            let released = sandbox.load(&[bytes, EMPTY_CUSTOM_SECTION].concat());
-            let released = released.expect("it runs");
-            assert_eq!(newest.digest(), Digest::of(bytes), "the update keeps the released digest");
-            assert!(!released.supports_idempotency());
-            assert_eq!(newest.supports_idempotency(), !SEQUENCE_TYPES.contains(&name));
-            ModuleBuilds { newest: newest.digest(), released: released.digest(), sandbox }
+            let latest_module = sandbox.load(bytes).expect("it runs");
+            let released_module = sandbox.load(&[bytes, EMPTY_CUSTOM_SECTION].concat());
+            let released_module = released_module.expect("it runs");
+            assert_eq!(
+                latest_module.digest(),
+                Digest::of(bytes),
+                "the update keeps the released digest"
+            );
+            assert!(!released_module.supports_idempotency());
+            assert_eq!(latest_module.supports_idempotency(), !SEQUENCE_TYPES.contains(&name));
+            ModuleBuilds {
+                latest_digest: latest_module.digest(),
+                released_digest: released_module.digest(),
+                sandbox,
+            }
         }
 
         /// Merges `states`, then applies an operation with the given dot and optional idempotency
@@ -124,12 +135,13 @@ mod tests {
                 let (right, _) = apply(&[&base], r#"{"at":0,"delete":1}"#, 3);
                 apply(&[&left, &right], r#"{"insert":"c"}"#, 4)
             };
-            assert_eq!(edit(builds.newest), edit(builds.released), "{name}");
+            assert_eq!(edit(builds.latest_digest), edit(builds.released_digest), "{name}");
         }
     }
 
-    /// Two nodes apply the same operation, and the first also applies a later one. The released
-    /// build then merges and extends the states, followed by the latest build.
+    /// Two nodes apply the same operation, and node 1 also applies a second operation. The released
+    /// build merges the resulting states and applies an operation, and then the latest build
+    /// continues from that state.
     #[test]
     fn latest_and_released_builds_read_each_others_states() {
         for (name, retried_op, other_op, duplicated_view, deduplicated_view) in [
@@ -145,20 +157,29 @@ mod tests {
             ),
         ] {
             let builds = ModuleBuilds::load(name);
-            let (newest, released) = (builds.newest, builds.released);
-            let (first, _) = builds.apply(newest, &[], (retried_op, Some(7)), (1, 1));
-            let (later, _) = builds.apply(newest, &[&first], (other_op, Some(8)), (1, 2));
-            let (other, _) = builds.apply(newest, &[], (retried_op, Some(7)), (2, 1));
-            let states = [&first, &later, &other];
-            let (old, view) = builds.apply(released, &states, (other_op, None), (3, 1));
+            let (latest_digest, released_digest) = (builds.latest_digest, builds.released_digest);
+            let (first_state, _) = builds.apply(latest_digest, &[], (retried_op, Some(7)), (1, 1));
+            let (later_state, _) =
+                builds.apply(latest_digest, &[&first_state], (other_op, Some(8)), (1, 2));
+            let (other_node_state, _) =
+                builds.apply(latest_digest, &[], (retried_op, Some(7)), (2, 1));
+            let states = [&first_state, &later_state, &other_node_state];
+            let (released_state, view) =
+                builds.apply(released_digest, &states, (other_op, None), (3, 1));
             assert_eq!(view, duplicated_view, "{name}: the released build does not deduplicate");
-            let (state, view) = builds.apply(newest, &[&old], (other_op, Some(9)), (2, 2));
+            let (state, view) =
+                builds.apply(latest_digest, &[&released_state], (other_op, Some(9)), (2, 2));
             assert_eq!(view, deduplicated_view, "{name}");
-            let (_, view) = builds.apply(released, &[&old, &state], (retried_op, None), (3, 2));
+            let (_, view) = builds.apply(
+                released_digest,
+                &[&released_state, &state],
+                (retried_op, None),
+                (3, 2),
+            );
             assert!(!view.is_empty());
             // Retrying an operation that the state already contains has no effect, even on another
             // node.
-            let (_, view) = builds.apply(newest, &[&state], (retried_op, Some(7)), (4, 1));
+            let (_, view) = builds.apply(latest_digest, &[&state], (retried_op, Some(7)), (4, 1));
             assert_eq!(view, deduplicated_view, "{name}");
         }
     }

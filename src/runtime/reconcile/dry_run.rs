@@ -21,7 +21,7 @@ use kinfold_protocol::effect::{
 };
 
 use crate::laws::{self, Samples, Settings};
-use crate::registry::describe;
+use crate::registry::describe_module;
 use crate::wasm::{
     CallContext, CallError, InvalidModule, LoadedModule, MergeOutcome, Sandbox, SandboxError,
     SandboxLimits, take_debug_output, thread_fuel_consumed,
@@ -56,34 +56,34 @@ impl DryRunSandbox {
     /// Compiles a module and returns its metadata, without running the law check. Blocks during
     /// compilation.
     pub fn prepare(&mut self, bytes: &[u8]) -> Result<ModuleInfo, DryRunError> {
-        let loaded = self.sandbox.prepare(bytes)?;
-        let info = describe(&loaded, LawCheckResult::Unchecked);
-        self.modules.insert(info.digest, loaded);
+        let module = self.sandbox.prepare(bytes)?;
+        let info = describe_module(&module, LawCheckResult::Unchecked);
+        self.modules.insert(info.digest, module);
         Ok(info)
     }
 
-    /// Runs the same law check as for an upload on a prepared module. May block for several
+    /// Property-tests a prepared module's merge laws, as is done for uploads. May block for several
     /// seconds.
     pub fn check_laws(&self, digest: Digest, seed: u64) -> LawCheckResult {
-        let Some(loaded) = self.modules.get(&digest) else {
+        let Some(module) = self.modules.get(&digest) else {
             return LawCheckResult::Unchecked;
         };
         let report = laws::check(
             &self.sandbox,
-            loaded,
+            module,
             &Samples::Module,
             Settings::new(seed, laws::DEFAULT_CASES),
             &mut |_| ControlFlow::Continue(()),
         );
-        laws::lawfulness(&report.verdict)
+        laws::to_law_check_result(&report.verdict)
     }
 
     /// Computes the result that a read would return: merges multiple siblings, passes a single one
     /// through, and renders the result for a data type.
     pub fn run(&self, request: &ModuleRequest) -> (ModuleResponse, ModuleCost) {
-        self.run_measured(request, |call, loaded| match &request.siblings[..] {
-            [only] => self.render(request, loaded, only.version.value.clone()),
-            siblings => self.fold(request, loaded, call, siblings),
+        self.run_measured(request, |call, module| match &request.siblings[..] {
+            [only_sibling] => self.render(request, module, only_sibling.version.value.clone()),
+            siblings => self.fold(request, module, call, siblings),
         })
     }
 
@@ -96,8 +96,8 @@ impl DryRunSandbox {
     /// Works like [`Self::run`], but also merges a single sibling. A data type must accept its own
     /// stored state as merge input, because that occurs when a replica rejoins.
     pub fn force_merge(&self, request: &ModuleRequest) -> (ModuleResponse, ModuleCost) {
-        self.run_measured(request, |call, loaded| {
-            self.fold(request, loaded, call, &request.siblings)
+        self.run_measured(request, |call, module| {
+            self.fold(request, module, call, &request.siblings)
         })
     }
 
@@ -108,7 +108,7 @@ impl DryRunSandbox {
         operations: impl Iterator<Item = Bytes>,
     ) -> ModuleResponse {
         let actor = Actor { node: NodeId::from_name("a trial"), epoch: Epoch(0) };
-        let result = self.run_measured(request, |call, loaded| {
+        let result = self.run_measured(request, |call, module| {
             let mut state: Option<Bytes> = None;
             for (body, counter) in operations.zip(1..) {
                 let operation = Operation {
@@ -118,10 +118,10 @@ impl DryRunSandbox {
                     written_at_us: counter,
                     operation_id: None,
                 };
-                let applied = self.sandbox.apply(loaded, call, state.as_deref(), &operation);
-                state = Some(applied?);
+                let apply_result = self.sandbox.apply(module, call, state.as_deref(), &operation);
+                state = Some(apply_result?);
             }
-            self.render(request, loaded, state)
+            self.render(request, module, state)
         });
         result.0
     }
@@ -131,12 +131,12 @@ impl DryRunSandbox {
         request: &ModuleRequest,
         work: impl FnOnce(&CallContext<'_>, &LoadedModule) -> Result<ModuleResponse, CallError>,
     ) -> (ModuleResponse, ModuleCost) {
-        let Some(loaded) = self.modules.get(&request.digest) else {
+        let Some(module) = self.modules.get(&request.digest) else {
             return (ModuleResponse::Missing, ModuleCost::default());
         };
         let call = CallContext::new(&request.table, &request.key, request.max_output_bytes);
         let (started_us, fuel_before) = (self.clock.now().wall_us, thread_fuel_consumed());
-        let reply = match work(&call, loaded) {
+        let reply = match work(&call, module) {
             Ok(reply) => reply,
             Err(CallError::Busy) => ModuleResponse::Overloaded,
             Err(failure) => ModuleResponse::Failed(failure.to_string()),
@@ -151,13 +151,13 @@ impl DryRunSandbox {
     fn fold(
         &self,
         request: &ModuleRequest,
-        loaded: &LoadedModule,
+        module: &LoadedModule,
         call: &CallContext<'_>,
         siblings: &[ModuleSibling],
     ) -> Result<ModuleResponse, CallError> {
-        match self.sandbox.fold(loaded, call, siblings)? {
-            MergeOutcome::Merged(value) => self.render(request, loaded, Some(value.into())),
-            MergeOutcome::Deleted => self.render(request, loaded, None),
+        match self.sandbox.fold(module, call, siblings)? {
+            MergeOutcome::Merged(value) => self.render(request, module, Some(value.into())),
+            MergeOutcome::Deleted => self.render(request, module, None),
             MergeOutcome::Unresolved => Ok(ModuleResponse::Unresolved),
         }
     }
@@ -165,12 +165,12 @@ impl DryRunSandbox {
     fn render(
         &self,
         request: &ModuleRequest,
-        loaded: &LoadedModule,
+        module: &LoadedModule,
         value: Option<Bytes>,
     ) -> Result<ModuleResponse, CallError> {
         let view: Option<RenderedView> = match &value {
-            Some(state) if loaded.kind().takes_operations() => {
-                Some(self.sandbox.render(loaded, state, request.max_output_bytes)?)
+            Some(state) if module.kind().takes_operations() => {
+                Some(self.sandbox.render(module, state, request.max_output_bytes)?)
             }
             _ => None,
         };

@@ -29,14 +29,15 @@ mod tests;
 
 /// The number of test cases run for an upload. This takes about a second for the built-in modules.
 pub const DEFAULT_CASES: u64 = 1_000;
-/// The total fuel budget of one check, about 20 seconds of CPU time. It scales up for checks with
-/// more than [`DEFAULT_CASES`] cases.
+/// The total WebAssembly fuel budget of one merge law check, about 20 seconds of CPU time. The
+/// budget scales up for more than [`DEFAULT_CASES`] test cases.
 const MAX_CHECK_FUEL: u64 = 20_000_000_000;
-/// The output size limit during a check, equal to a table's default limit.
+/// Size limit of a module's output during the merge law check, equal to a table's default value
+/// size limit.
 pub const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
 /// Converts a law check's verdict to the form stored in the catalog.
-pub fn lawfulness(verdict: &Verdict) -> LawCheckResult {
+pub fn to_law_check_result(verdict: &Verdict) -> LawCheckResult {
     match verdict {
         Verdict::NoCounterexample { cases } => LawCheckResult::NoCounterexample { cases: *cases },
         Verdict::Unchecked { .. } => LawCheckResult::Unchecked,
@@ -51,7 +52,7 @@ pub fn lawfulness(verdict: &Verdict) -> LawCheckResult {
 /// of completed cases; the callback can stop the search.
 pub fn check(
     sandbox: &Sandbox,
-    loaded: &LoadedModule,
+    loaded_module: &LoadedModule,
     samples: &Samples,
     settings: Settings,
     progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
@@ -59,19 +60,23 @@ pub fn check(
     let fuel_multiplier = settings.cases.div_ceil(DEFAULT_CASES).max(1);
     let module = SandboxedModule {
         sandbox,
-        loaded,
-        fuel_before: loaded.stats().fuel,
+        loaded_module,
+        fuel_before: loaded_module.stats().fuel,
         max_fuel: MAX_CHECK_FUEL.saturating_mul(fuel_multiplier),
     };
     kinfold_laws::check(&module, samples, settings, progress)
 }
 
 /// Checks the merge laws on the given siblings only.
-pub fn check_siblings(sandbox: &Sandbox, loaded: &LoadedModule, siblings: &[Sibling]) -> Verdict {
+pub fn check_siblings(
+    sandbox: &Sandbox,
+    loaded_module: &LoadedModule,
+    siblings: &[Sibling],
+) -> Verdict {
     let module = SandboxedModule {
         sandbox,
-        loaded,
-        fuel_before: loaded.stats().fuel,
+        loaded_module,
+        fuel_before: loaded_module.stats().fuel,
         max_fuel: MAX_CHECK_FUEL,
     };
     match kinfold_laws::check_siblings(&module, siblings.to_vec()) {
@@ -84,15 +89,15 @@ pub fn check_siblings(sandbox: &Sandbox, loaded: &LoadedModule, siblings: &[Sibl
 /// unchanged.
 pub fn fold(
     sandbox: &Sandbox,
-    loaded: &LoadedModule,
+    loaded_module: &LoadedModule,
     siblings: &[Sibling],
 ) -> Result<Option<Vec<u8>>, CallError> {
-    if let [only] = siblings {
-        return Ok(only.value.clone());
+    if let [only_sibling] = siblings {
+        return Ok(only_sibling.value.clone());
     }
     let item = Item { table: "t".to_owned(), partition_key: b"k".to_vec(), sort_key: None };
     let siblings: Vec<ModuleSibling> = siblings.iter().map(to_module_sibling).collect();
-    match sandbox.fold(loaded, &call_context(&item), &siblings)? {
+    match sandbox.fold(loaded_module, &call_context(&item), &siblings)? {
         MergeOutcome::Merged(value) => Ok(Some(value)),
         MergeOutcome::Deleted => Ok(None),
         MergeOutcome::Unresolved => {
@@ -104,7 +109,7 @@ pub fn fold(
 /// Adapts a sandboxed module to the law checker's `Subject` trait.
 struct SandboxedModule<'a> {
     sandbox: &'a Sandbox,
-    loaded: &'a LoadedModule,
+    loaded_module: &'a LoadedModule,
     fuel_before: u64,
     max_fuel: u64,
 }
@@ -160,7 +165,7 @@ fn call_context(item: &Item) -> CallContext<'_> {
 
 impl Subject for SandboxedModule<'_> {
     fn kind(&self) -> Kind {
-        match self.loaded.kind() {
+        match self.loaded_module.kind() {
             ModuleKind::Reconciler => Kind::Reconciler,
             ModuleKind::DataType | ModuleKind::EditableType => Kind::DataType,
             ModuleKind::StrictType => Kind::Strict,
@@ -173,9 +178,9 @@ impl Subject for SandboxedModule<'_> {
         count: u32,
     ) -> Result<Option<Vec<Vec<u8>>>, kinfold_laws::Failure> {
         let samples = match self.kind() {
-            Kind::Reconciler => self.sandbox.samples(self.loaded, seed, count),
+            Kind::Reconciler => self.sandbox.samples(self.loaded_module, seed, count),
             Kind::DataType | Kind::Strict => {
-                self.sandbox.sample_operations(self.loaded, seed, count)
+                self.sandbox.sample_operations(self.loaded_module, seed, count)
             }
         };
         samples.map_err(to_law_failure)
@@ -185,7 +190,7 @@ impl Subject for SandboxedModule<'_> {
         check_cancelled()?;
         let siblings: Vec<ModuleSibling> =
             siblings.iter().map(|sibling| to_module_sibling(sibling)).collect();
-        match self.sandbox.fold(self.loaded, &call_context(item), &siblings) {
+        match self.sandbox.fold(self.loaded_module, &call_context(item), &siblings) {
             Ok(MergeOutcome::Merged(value)) => Ok(kinfold_laws::Outcome::Merged(value)),
             Ok(MergeOutcome::Deleted) => Ok(kinfold_laws::Outcome::Deleted),
             Ok(MergeOutcome::Unresolved) => Ok(kinfold_laws::Outcome::Unresolved),
@@ -208,33 +213,34 @@ impl Subject for SandboxedModule<'_> {
             written_at_us: event.written_at_us,
             operation_id: None,
         };
-        let applied = self.sandbox.apply(self.loaded, &call_context(item), state, &operation);
-        if let Err(CallError::Rejected(_)) = &applied {
-            // Validate the rejected operation, as a node does, so that the check covers that call
-            // too.
+        let apply_result =
+            self.sandbox.apply(self.loaded_module, &call_context(item), state, &operation);
+        if let Err(CallError::Rejected(_)) = &apply_result {
+            // Call the module's validation function on the rejected operation, as a node would, so
+            // that this function is tested too.
             self.sandbox
-                .validate_operation(self.loaded, &operation.body)
+                .validate_operation(self.loaded_module, &operation.body)
                 .map_err(to_law_failure)?;
         }
-        applied.map(Vec::from).map_err(to_law_failure)
+        apply_result.map(Vec::from).map_err(to_law_failure)
     }
 
     fn render(&self, state: &[u8]) -> Result<View, kinfold_laws::Failure> {
         check_cancelled()?;
-        let view = self.sandbox.render(self.loaded, state, MAX_OUTPUT_BYTES);
+        let view = self.sandbox.render(self.loaded_module, state, MAX_OUTPUT_BYTES);
         let view = view.map_err(to_law_failure)?;
         Ok(View { body: view.body.into(), content_type: view.content_type.to_string() })
     }
 
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, kinfold_laws::Failure> {
         check_cancelled()?;
-        let result = self.sandbox.values_equal(self.loaded, one, other);
+        let result = self.sandbox.values_equal(self.loaded_module, one, other);
         result.map_err(to_law_failure)
     }
 
     fn usage(&self) -> Option<Usage> {
         let limits = self.sandbox.limits();
-        let (fuel_peak, memory_peak_bytes) = self.loaded.peak_usage();
+        let (fuel_peak, memory_peak_bytes) = self.loaded_module.peak_usage();
         Some(Usage {
             fuel_peak,
             fuel_limit: limits.fuel,
@@ -245,6 +251,7 @@ impl Subject for SandboxedModule<'_> {
     }
 
     fn is_spent(&self) -> bool {
-        self.loaded.stats().fuel - self.fuel_before > self.max_fuel || cancellation::is_cancelled()
+        self.loaded_module.stats().fuel - self.fuel_before > self.max_fuel
+            || cancellation::is_cancelled()
     }
 }

@@ -59,10 +59,11 @@ pub trait ModuleRunner: Send + Sync + 'static {
 pub struct ModuleStats {
     /// The number of executed requests. Each merges siblings, applies an operation, renders a
     /// state, or does several of these.
-    pub folds: u64,
+    pub calls: u64,
     /// The number of requests in which the module failed or rejected a value.
     pub failures: u64,
-    /// The number of `failures` in which the module rejected a value.
+    /// The number of requests in which the module rejected a value. These are also counted in
+    /// `failures`.
     pub rejections: u64,
     /// Total fuel consumed, at about one unit per WebAssembly instruction.
     pub fuel: u64,

@@ -31,16 +31,16 @@ impl NativeModuleRunner {
             return execute_counter(request);
         }
         let mut state = match &request.siblings[..] {
-            [only] => only.version.value.clone(),
+            [only_sibling] => only_sibling.version.value.clone(),
             siblings => {
                 let values: Vec<&Bytes> =
                     siblings.iter().filter_map(|sibling| sibling.version.value.as_ref()).collect();
-                (!values.is_empty()).then(|| union(values.iter().map(|value| &value[..])))
+                (!values.is_empty()).then(|| union_lines(values.iter().map(|value| &value[..])))
             }
         };
         if let Some(operation) = &request.operation {
-            let before = state.unwrap_or_default();
-            state = Some(union([&before[..], &operation.body[..]].into_iter()));
+            let previous_state = state.unwrap_or_default();
+            state = Some(union_lines([&previous_state[..], &operation.body[..]].into_iter()));
         }
         let size = state.as_ref().map_or(0, Bytes::len) as u64;
         if size > request.max_output_bytes {
@@ -68,7 +68,7 @@ type CounterState = BTreeMap<String, ActorTotal>;
 /// later total supersedes an earlier one.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct ActorTotal {
-    /// The dot counter of the actor's latest operation.
+    /// The sequence number of the actor's latest operation.
     counter: u64,
     sum: i64,
     /// The amount added under each idempotency key. Simulations are too short to need eviction.
@@ -76,17 +76,17 @@ struct ActorTotal {
 }
 
 fn execute_counter(request: &ModuleRequest) -> ModuleResponse {
-    let mut sums = CounterState::new();
+    let mut actor_totals = CounterState::new();
     let values = request.siblings.iter().filter_map(|sibling| sibling.version.value.as_ref());
     let mut has_state = false;
     for value in values {
         has_state = true;
-        let Some(sibling_state) = parse(value) else {
+        let Some(sibling_state) = parse_counter_state(value) else {
             return ModuleResponse::Failed("invalid counter state".to_owned());
         };
         for (actor, entry) in sibling_state {
-            let merged = sums.entry(actor).or_default();
-            *merged = entry.max(std::mem::take(merged));
+            let merged_total = actor_totals.entry(actor).or_default();
+            *merged_total = entry.max(std::mem::take(merged_total));
         }
     }
     if let Some(operation) = &request.operation {
@@ -99,58 +99,73 @@ fn execute_counter(request: &ModuleRequest) -> ModuleResponse {
             };
         };
         let actor = format!("{:?}", operation.dot.actor);
-        add(&mut sums, actor, operation, amount);
+        apply_increment(&mut actor_totals, actor, operation, amount);
     }
     if !has_state {
         let (value, view) = (None, None);
         return ModuleResponse::Done { value, view };
     }
-    let line = |(actor, entry): (&String, &ActorTotal)| {
-        let names = entry.amounts_by_key.iter();
-        let names: String = names.map(|(name, amount)| format!(" {name} {amount}")).collect();
-        format!("{actor} {} {}{names}\n", entry.counter, entry.sum)
+    let format_line = |(actor, entry): (&String, &ActorTotal)| {
+        let keyed_amounts = entry.amounts_by_key.iter();
+        let keyed_amounts: String = keyed_amounts
+            .map(|(idempotency_key, amount)| format!(" {idempotency_key} {amount}"))
+            .collect();
+        format!("{actor} {} {}{keyed_amounts}\n", entry.counter, entry.sum)
     };
-    let state: String = sums.iter().map(line).collect();
+    let state: String = actor_totals.iter().map(format_line).collect();
     ModuleResponse::Done {
         value: Some(state.into()),
         view: request.render.then(|| RenderedView {
-            body: total(&sums).to_string().into(),
+            body: total(&actor_totals).to_string().into(),
             content_type: "text/plain".into(),
         }),
     }
 }
 
-/// Applies an operation like `pn-counter` does. A known idempotency key is ignored. If several
-/// actors applied the same key, all but the lowest actor retract their amount.
-fn add(sums: &mut CounterState, actor: String, operation: &Operation, amount: i64) {
+/// Applies an operation like the `pn-counter` module does. Ignores an operation whose idempotency
+/// key was already applied. If several actors applied the same idempotency key, all but the actor
+/// with the lowest id retract their amount.
+fn apply_increment(
+    actor_totals: &mut CounterState,
+    actor: String,
+    operation: &Operation,
+    amount: i64,
+) {
     let already_applied = |sum: &ActorTotal| {
-        operation.operation_id.is_some_and(|name| sum.amounts_by_key.contains_key(&name))
+        operation
+            .operation_id
+            .is_some_and(|idempotency_key| sum.amounts_by_key.contains_key(&idempotency_key))
     };
-    if sums.values().any(already_applied) {
+    if actor_totals.values().any(already_applied) {
         return;
     }
-    let lower_actor_keys = sums.range::<String, _>(..&actor);
+    let lower_actor_keys = actor_totals.range::<String, _>(..&actor);
     let lower_actor_keys: BTreeSet<u64> =
         lower_actor_keys.flat_map(|(_, sum)| sum.amounts_by_key.keys().copied()).collect();
-    let entry = sums.entry(actor).or_default();
-    let retracted = entry.amounts_by_key.extract_if(.., |name, _| lower_actor_keys.contains(name));
-    let retracted: i64 = retracted.map(|(_, amount)| amount).sum();
+    let entry = actor_totals.entry(actor).or_default();
+    let retracted_amount = entry
+        .amounts_by_key
+        .extract_if(.., |idempotency_key, _| lower_actor_keys.contains(idempotency_key));
+    let retracted_amount: i64 = retracted_amount.map(|(_, amount)| amount).sum();
     entry.counter = operation.dot.counter;
-    entry.sum = entry.sum.saturating_add(amount - retracted);
-    entry.amounts_by_key.extend(operation.operation_id.map(|name| (name, amount)));
+    entry.sum = entry.sum.saturating_add(amount - retracted_amount);
+    entry
+        .amounts_by_key
+        .extend(operation.operation_id.map(|idempotency_key| (idempotency_key, amount)));
 }
 
 /// Returns the sum over all actors, counting each idempotency key once.
-fn total(sums: &CounterState) -> i64 {
+fn total(actor_totals: &CounterState) -> i64 {
     let mut seen_keys = BTreeSet::new();
-    let names = sums.values().flat_map(|sum| &sum.amounts_by_key);
-    let duplicates = names.filter(|(name, _)| !seen_keys.insert(**name));
+    let keyed_amounts = actor_totals.values().flat_map(|sum| &sum.amounts_by_key);
+    let duplicates =
+        keyed_amounts.filter(|(idempotency_key, _)| !seen_keys.insert(**idempotency_key));
     let duplicates: i64 = duplicates.map(|(_, amount)| *amount).sum();
-    sums.values().map(|sum| sum.sum).sum::<i64>() - duplicates
+    actor_totals.values().map(|sum| sum.sum).sum::<i64>() - duplicates
 }
 
 /// Parses a counter's state. Returns `None` if it is malformed.
-fn parse(state: &[u8]) -> Option<CounterState> {
+fn parse_counter_state(state: &[u8]) -> Option<CounterState> {
     let text = std::str::from_utf8(state).ok()?;
     text.lines()
         .map(|line| {
@@ -161,9 +176,9 @@ fn parse(state: &[u8]) -> Option<CounterState> {
                 sum: words.next()?.parse().ok()?,
                 amounts_by_key: BTreeMap::new(),
             };
-            while let Some(name) = words.next() {
+            while let Some(idempotency_key) = words.next() {
                 let amount = words.next()?.parse().ok()?;
-                entry.amounts_by_key.insert(name.parse().ok()?, amount);
+                entry.amounts_by_key.insert(idempotency_key.parse().ok()?, amount);
             }
             Some((actor, entry))
         })
@@ -171,7 +186,7 @@ fn parse(state: &[u8]) -> Option<CounterState> {
 }
 
 /// Returns the sorted, deduplicated union of the lines in `values`.
-fn union<'a>(values: impl Iterator<Item = &'a [u8]>) -> Bytes {
+fn union_lines<'a>(values: impl Iterator<Item = &'a [u8]>) -> Bytes {
     let lines: BTreeSet<&[u8]> = values
         .flat_map(|value| value.split(|byte| *byte == b'\n'))
         .filter(|line| !line.is_empty())
@@ -249,8 +264,8 @@ mod tests {
                 .map(|(number, input)| sibling(number, input.value.clone().map(Bytes::from)))
                 .collect();
             // The runner returns a single sibling unchanged, so duplicate it to force a real merge.
-            if let [only] = &siblings[..] {
-                siblings.push(only.clone());
+            if let [only_sibling] = &siblings[..] {
+                siblings.push(only_sibling.clone());
             }
             match NativeModuleRunner::execute(&request(&siblings)) {
                 ModuleResponse::Done { value: Some(value), .. } => {

@@ -43,14 +43,16 @@ pub const MAX_TRACKED_MODULES: usize = 1_024;
 pub const WINDOW_ITEMS: usize = 64;
 /// How long an item's outcome stays in the sliding window.
 pub const WINDOW_MS: u64 = 300_000;
-/// Minimum number of items whose latest request failed before a module is quarantined. They must
-/// also make up at least half of the sliding window.
+/// A module is quarantined once its latest call has failed for at least this many items, and for at
+/// least half of the items in the sliding window.
 pub const QUARANTINE_THRESHOLD_ITEMS: usize = 8;
 /// Maximum number of failing items tracked per module. The oldest is evicted.
 pub const MAX_FAILING_ITEMS: usize = 256;
-/// The number of failures after which an item's previously failed inputs are subject to backoff.
+/// The number of failures on one item after which requests that repeat a failed input fail fast
+/// during the backoff period.
 pub const SAME_INPUT_FAILURE_LIMIT: u32 = 2;
-/// The number of consecutive failures after which an item backs off even for new sibling sets.
+/// The number of consecutive failures on one item after which even requests with new sibling sets
+/// fail fast during the backoff period.
 pub const ITEM_FAILURE_LIMIT: u32 = 6;
 /// Maximum number of failed input hashes stored per item.
 const MAX_FAILED_INPUTS: usize = 4;
@@ -61,10 +63,11 @@ pub const MAX_ITEM_BACKOFF_MS: u64 = 30_000;
 /// [`MAX_PROBE_BACKOFF_MS`].
 pub const PROBE_BACKOFF_MS: u64 = 1_000;
 pub const MAX_PROBE_BACKOFF_MS: u64 = 60_000;
-/// Extra delay before an item that is known to fail may serve as the probe, so that other items get
-/// priority.
+/// Extra delay before a request for a known failing item may probe a quarantined module, so that
+/// requests for other items are preferred as probes.
 const FAILING_ITEM_PROBE_DELAY_MS: u64 = 2_000;
-/// How long a probe may be in flight before another is admitted.
+/// Timeout of a probe (a trial request to a quarantined module), after which another probe is
+/// admitted.
 const PROBE_TIMEOUT_MS: u64 = 30_000;
 /// The number of consecutive successful probes that lifts a quarantine.
 pub const REQUIRED_PROBE_SUCCESSES: u32 = 3;
@@ -95,7 +98,8 @@ impl RequestSummary {
     pub fn from_request(request: &ModuleRequest) -> Self {
         let mut input_hash = DefaultHasher::new();
         for sibling in &request.siblings {
-            // A dot uniquely identifies a version of an item, so the value need not be hashed.
+            // Hash the dot (write id) and size instead of the value: the dot uniquely identifies a
+            // sibling.
             let size = sibling.version.value.as_ref().map(|value| value.len());
             (sibling.dot, size).hash(&mut input_hash);
         }
@@ -164,7 +168,7 @@ struct CircuitBreaker {
     failing_items: BTreeMap<u64, FailingItem>,
     quarantine: Option<Quarantine>,
     last_failure: Option<LastFailure>,
-    short_circuited: u64,
+    short_circuit_count: u64,
     updated_at_ms: u64,
 }
 
@@ -187,7 +191,7 @@ pub struct ModuleHealth {
     /// The number of items in backoff because their siblings make the module fail.
     pub failing_items: u64,
     /// The number of requests that failed fast without running the module.
-    pub short_circuited: u64,
+    pub short_circuit_count: u64,
     /// The last failure of each item that this module version rejects but another version accepts.
     pub regressed_items: Vec<LastFailure>,
 }
@@ -256,13 +260,15 @@ impl CircuitBreaker {
     }
 
     fn exceeds_failure_threshold(&self) -> bool {
-        let failing = self.recent_outcomes.iter().filter(|(_, succeeded, _)| !succeeded).count();
-        failing >= QUARANTINE_THRESHOLD_ITEMS && 2 * failing >= self.recent_outcomes.len()
+        let failure_count =
+            self.recent_outcomes.iter().filter(|(_, succeeded, _)| !succeeded).count();
+        failure_count >= QUARANTINE_THRESHOLD_ITEMS
+            && 2 * failure_count >= self.recent_outcomes.len()
     }
 
     fn last_error(&self) -> &str {
-        let last = self.last_failure.as_ref();
-        last.map_or("unknown error", |last| &last.error)
+        let last_failure = self.last_failure.as_ref();
+        last_failure.map_or("unknown error", |last_failure| &last_failure.error)
     }
 }
 
@@ -273,37 +279,39 @@ impl QuarantineTracker {
         let Some(breaker) = self.breakers.get_mut(&summary.breaker_key()) else {
             return Admission::Run { is_probe: false };
         };
-        let failing = breaker.failing_items.get(&summary.item_hash);
-        if let Some(failing) = failing.filter(|failing| now_ms < failing.backoff_until_ms) {
-            let same_input_blocked = failing.failures >= SAME_INPUT_FAILURE_LIMIT
-                && failing.failed_inputs.contains(&summary.input_hash);
-            let item_blocked = failing.failures >= ITEM_FAILURE_LIMIT
-                && summary.sibling_count >= failing.min_sibling_count;
+        let failing_item = breaker.failing_items.get(&summary.item_hash);
+        if let Some(failing_item) =
+            failing_item.filter(|failing_item| now_ms < failing_item.backoff_until_ms)
+        {
+            let same_input_blocked = failing_item.failures >= SAME_INPUT_FAILURE_LIMIT
+                && failing_item.failed_inputs.contains(&summary.input_hash);
+            let item_blocked = failing_item.failures >= ITEM_FAILURE_LIMIT
+                && summary.sibling_count >= failing_item.min_sibling_count;
             if same_input_blocked || item_blocked {
-                breaker.short_circuited += 1;
-                let text = format!("{}; it is retried later", failing.error);
-                return Admission::ShortCircuit(if failing.is_rejected {
+                breaker.short_circuit_count += 1;
+                let text = format!("{}; it is retried later", failing_item.error);
+                return Admission::ShortCircuit(if failing_item.is_rejected {
                     ModuleResponse::Rejected(text)
                 } else {
                     ModuleResponse::Failed(text)
                 });
             }
         }
-        let is_failing = failing.is_some();
+        let is_failing = failing_item.is_some();
         let reason = breaker.last_error().to_owned();
         let Some(quarantine) = &mut breaker.quarantine else {
             return Admission::Run { is_probe: false };
         };
         let extra_delay_ms = if is_failing { FAILING_ITEM_PROBE_DELAY_MS } else { 0 };
-        let due = now_ms >= quarantine.next_probe_ms + extra_delay_ms;
+        let is_probe_due = now_ms >= quarantine.next_probe_ms + extra_delay_ms;
         let no_probe_in_flight = quarantine
             .probe_started_ms
             .is_none_or(|started_ms| now_ms >= started_ms + PROBE_TIMEOUT_MS);
-        if due && no_probe_in_flight {
+        if is_probe_due && no_probe_in_flight {
             quarantine.probe_started_ms = Some(now_ms);
             return Admission::Run { is_probe: true };
         }
-        breaker.short_circuited += 1;
+        breaker.short_circuit_count += 1;
         Admission::ShortCircuit(ModuleResponse::Quarantined(format!(
             "the module failed on many items, most recently with: {reason}"
         )))
@@ -320,7 +328,8 @@ impl QuarantineTracker {
         let now_ms = now.monotonic_ms;
         let breaker_key = summary.breaker_key();
         let outcome = match outcome {
-            // A rejected write is never stored, so it must not cause a backoff for the next write.
+            // Count a rejected write as a success: its value is never stored, so it must not delay
+            // the item's next write.
             CallOutcome::Rejected(_) if summary.call_kind == CallKind::ValidateWrite => {
                 CallOutcome::Succeeded
             }
@@ -416,7 +425,7 @@ impl QuarantineTracker {
                 health.last_failure.clone_from(&breaker.last_failure);
             }
             health.failing_items += breaker.failing_items.len() as u64;
-            health.short_circuited += breaker.short_circuited;
+            health.short_circuit_count += breaker.short_circuit_count;
         }
         module_health
     }
@@ -437,26 +446,27 @@ impl CircuitBreaker {
             table: summary.table.clone(),
             key: summary.key.clone(),
         });
-        let failing = self.failing_items.entry(summary.item_hash).or_insert_with(|| FailingItem {
-            failures: 0,
-            failed_inputs: VecDeque::new(),
-            min_sibling_count: summary.sibling_count,
-            backoff_until_ms: 0,
-            updated_at_ms: now_ms,
-            error: String::new(),
-            is_rejected,
-        });
-        failing.is_rejected = is_rejected;
-        failing.failures += 1;
-        failing.min_sibling_count = failing.min_sibling_count.min(summary.sibling_count);
-        failing.updated_at_ms = now_ms;
-        error.clone_into(&mut failing.error);
-        failing.backoff_until_ms =
-            now_ms + backoff_ms(ITEM_BACKOFF_MS, failing.failures - 1, MAX_ITEM_BACKOFF_MS);
-        if !failing.failed_inputs.contains(&summary.input_hash) {
-            failing.failed_inputs.push_back(summary.input_hash);
-            if failing.failed_inputs.len() > MAX_FAILED_INPUTS {
-                failing.failed_inputs.pop_front();
+        let failing_item =
+            self.failing_items.entry(summary.item_hash).or_insert_with(|| FailingItem {
+                failures: 0,
+                failed_inputs: VecDeque::new(),
+                min_sibling_count: summary.sibling_count,
+                backoff_until_ms: 0,
+                updated_at_ms: now_ms,
+                error: String::new(),
+                is_rejected,
+            });
+        failing_item.is_rejected = is_rejected;
+        failing_item.failures += 1;
+        failing_item.min_sibling_count = failing_item.min_sibling_count.min(summary.sibling_count);
+        failing_item.updated_at_ms = now_ms;
+        error.clone_into(&mut failing_item.error);
+        failing_item.backoff_until_ms =
+            now_ms + backoff_ms(ITEM_BACKOFF_MS, failing_item.failures - 1, MAX_ITEM_BACKOFF_MS);
+        if !failing_item.failed_inputs.contains(&summary.input_hash) {
+            failing_item.failed_inputs.push_back(summary.input_hash);
+            if failing_item.failed_inputs.len() > MAX_FAILED_INPUTS {
+                failing_item.failed_inputs.pop_front();
             }
         }
         while self.failing_items.len() > MAX_FAILING_ITEMS {
@@ -490,8 +500,8 @@ impl QuarantineRunner {
 impl ModuleRunner for QuarantineRunner {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
         if request.is_substitute {
-            // Fallback requests bypass the circuit breaker: failing on another version's state does
-            // not make this module unhealthy.
+            // Bypass the circuit breaker for a fallback module version: failing on a state written
+            // by another module version does not make the fallback unhealthy.
             return self.inner.submit(request, callback);
         }
         let summary = RequestSummary::from_request(&request);

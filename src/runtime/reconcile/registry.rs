@@ -55,7 +55,7 @@ pub fn is_built_in(name: &str) -> bool {
 }
 
 /// Returns the binary of the built-in module with this digest, or `None` if there is none.
-fn built_in(digest: Digest) -> Option<&'static [u8]> {
+fn built_in_binary(digest: Digest) -> Option<&'static [u8]> {
     let index = BUILT_IN_DIGESTS.iter().position(|candidate| *candidate == digest)?;
     Some(BUILT_INS[index].1)
 }
@@ -127,13 +127,13 @@ impl Registry {
 
     /// Returns true if the module is built in or has a file. Does not verify the file.
     pub fn contains(&self, digest: Digest) -> bool {
-        built_in(digest).is_some() || self.path(digest).is_file()
+        built_in_binary(digest).is_some() || self.path(digest).is_file()
     }
 
     /// Reads and verifies a module's binary. Returns `None` if this node does not have it. Blocks
     /// on disk I/O.
     pub fn bytes(&self, digest: Digest) -> Result<Option<Bytes>, RegistryError> {
-        if let Some(bytes) = built_in(digest) {
+        if let Some(bytes) = built_in_binary(digest) {
             return Ok(Some(Bytes::from_static(bytes)));
         }
         let path = self.path(digest);
@@ -169,18 +169,18 @@ impl Registry {
         file.write_all(bytes)?;
         file.as_file().sync_all()?;
         file.persist(path).map_err(|error| error.error)?;
-        let synced = sync_dir(&self.dir);
-        if synced.is_err() {
+        let sync_result = sync_dir(&self.dir);
+        if sync_result.is_err() {
             // Remove the file, or a retry would assume that it is already durable.
             fs::remove_file(path)?;
         }
-        synced
+        sync_result
     }
 
     /// Loads a module into the sandbox. Blocks during compilation.
     pub fn load(&self, digest: Digest) -> Result<Arc<LoadedModule>, LoadError> {
-        if let Some(loaded) = self.sandbox.get_module(digest) {
-            return Ok(loaded);
+        if let Some(module) = self.sandbox.get_module(digest) {
+            return Ok(module);
         }
         let bytes = self.bytes(digest)?.ok_or(LoadError::NotFound(digest))?;
         Ok(self.sandbox.load(&bytes)?)
@@ -217,7 +217,7 @@ impl Registry {
         if let (Verdict::Violated(counterexample), false) = (&verdict, accept_unlawful) {
             return Err(UploadError::LawViolation(counterexample.clone()));
         }
-        let info = describe(&loaded, laws::lawfulness(&verdict));
+        let info = describe_module(&loaded, laws::to_law_check_result(&verdict));
         Ok(ValidatedUpload { info, verdict })
     }
 
@@ -226,25 +226,28 @@ impl Registry {
     /// Skips the law check, which kinfold's test suite runs on the same binaries.
     pub fn load_built_ins(&self) -> Result<Vec<(&'static str, ModuleInfo)>, LoadError> {
         let load = |(name, bytes): &(&'static str, &[u8])| {
-            let loaded = self.load(Digest::of(bytes))?;
-            Ok((*name, describe(&loaded, LawCheckResult::BuiltIn)))
+            let module = self.load(Digest::of(bytes))?;
+            Ok((*name, describe_module(&module, LawCheckResult::BuiltIn)))
         };
         BUILT_INS.iter().map(load).collect()
     }
 }
 
 /// Builds a module's metadata from its own description and the law check result.
-pub(super) fn describe(loaded: &LoadedModule, lawfulness: LawCheckResult) -> ModuleInfo {
-    let description = loaded.description();
+pub(super) fn describe_module(
+    module: &LoadedModule,
+    law_check_result: LawCheckResult,
+) -> ModuleInfo {
+    let description = module.description();
     ModuleInfo {
-        digest: loaded.digest(),
-        size_bytes: loaded.size_bytes(),
-        kind: loaded.kind(),
+        digest: module.digest(),
+        size_bytes: module.size_bytes(),
+        kind: module.kind(),
         eager: description.eager,
         summary: description.summary.as_str().into(),
         version: description.version.as_str().into(),
-        lawfulness,
-        built_in: built_in(loaded.digest()).is_some(),
+        lawfulness: law_check_result,
+        built_in: built_in_binary(module.digest()).is_some(),
     }
 }
 
@@ -291,9 +294,9 @@ mod tests {
         registry.load(digest).expect("runs");
 
         let path = registry.path(digest);
-        let mut corrupt = MISBEHAVING_MODULE.to_vec();
-        corrupt[100] ^= 1;
-        fs::write(&path, corrupt).expect("damaged");
+        let mut corrupt_bytes = MISBEHAVING_MODULE.to_vec();
+        corrupt_bytes[100] ^= 1;
+        fs::write(&path, corrupt_bytes).expect("damaged");
         assert!(matches!(registry.bytes(digest), Err(RegistryError::DigestMismatch { .. })));
         // Storing a good copy, such as one from a peer, repairs the file.
         registry.store(digest, MISBEHAVING_MODULE).expect("kept");
@@ -309,8 +312,8 @@ mod tests {
             registry.load(digest).expect("it is built in");
             assert!(registry.sandbox().get_module(digest).is_some());
         }
-        let unknown = registry.load(Digest::of(b"unknown"));
-        assert!(matches!(unknown, Err(LoadError::NotFound(_))));
+        let unknown_result = registry.load(Digest::of(b"unknown"));
+        assert!(matches!(unknown_result, Err(LoadError::NotFound(_))));
     }
 
     #[test]
@@ -327,15 +330,15 @@ mod tests {
 
         let rejected = registry.validate_upload(MISBEHAVING_MODULE, false, 1).expect_err("refused");
         assert!(matches!(rejected, UploadError::LawViolation(_)), "{rejected}");
-        let admitted =
+        let accepted_info =
             registry.validate_upload(MISBEHAVING_MODULE, true, 1).expect("admitted").info;
-        assert!(matches!(admitted.lawfulness, LawCheckResult::Unlawful { .. }));
-        assert!(!admitted.built_in);
+        assert!(matches!(accepted_info.lawfulness, LawCheckResult::Unlawful { .. }));
+        assert!(!accepted_info.built_in);
         // The C module satisfies the merge laws, and accepts any bytes as a value.
         let c_module = include_bytes!("../../../reconcilers/prebuilt/test/c-bitmap.wasm");
         let info = registry.validate_upload(c_module, false, 1).expect("lawful").info;
         assert!(matches!(info.lawfulness, LawCheckResult::NoCounterexample { .. }));
-        let garbage = registry.validate_upload(b"garbage", true, 1);
-        assert!(matches!(garbage, Err(UploadError::Invalid(_))));
+        let garbage_result = registry.validate_upload(b"garbage", true, 1);
+        assert!(matches!(garbage_result, Err(UploadError::Invalid(_))));
     }
 }

@@ -65,19 +65,19 @@ struct CachedMerge {
 #[derive(Default)]
 struct SingleFlightState {
     /// Running merges by request hash. The `Vec` handles hash collisions.
-    in_flight: HashMap<u64, Vec<InFlightMerge>>,
+    in_flight_merges: HashMap<u64, Vec<InFlightMerge>>,
     /// Cached merge results, oldest first.
-    cached: VecDeque<CachedMerge>,
+    cached_merges: VecDeque<CachedMerge>,
     cached_bytes: usize,
 }
 
 impl SingleFlightState {
     fn evict(&mut self, now_ms: u64) {
-        while let Some(oldest) = self.cached.front()
+        while let Some(oldest) = self.cached_merges.front()
             && (self.cached_bytes > MAX_CACHE_BYTES || now_ms >= oldest.expires_at_ms)
         {
             self.cached_bytes -= oldest.bytes;
-            self.cached.pop_front();
+            self.cached_merges.pop_front();
         }
     }
 
@@ -87,7 +87,7 @@ impl SingleFlightState {
         request_hash: u64,
         request: &ModuleRequest,
     ) -> Option<(ModuleResponse, u64)> {
-        let mut cached = self.cached.iter();
+        let mut cached = self.cached_merges.iter();
         let cached = cached
             .find(|cached| cached.request_hash == request_hash && cached.request == *request)?;
         Some((cached.reply.clone(), cached.fuel))
@@ -101,7 +101,7 @@ impl SingleFlightState {
         request: &ModuleRequest,
         callback: ModuleCallback,
     ) -> Option<ModuleCallback> {
-        let in_flight = self.in_flight.get_mut(&request_hash).into_iter().flatten();
+        let in_flight = self.in_flight_merges.get_mut(&request_hash).into_iter().flatten();
         match { in_flight }.find(|merge| merge.request == *request) {
             Some(merge) => {
                 merge.waiters.push(callback);
@@ -113,13 +113,13 @@ impl SingleFlightState {
 
     /// Removes a finished merge and returns the callbacks that were waiting for it.
     fn take_waiters(&mut self, request_hash: u64, request: &ModuleRequest) -> Vec<ModuleCallback> {
-        let Some(in_flight) = self.in_flight.get_mut(&request_hash) else {
+        let Some(in_flight) = self.in_flight_merges.get_mut(&request_hash) else {
             return Vec::new();
         };
         let index = in_flight.iter().position(|merge| merge.request == *request);
         let merge = index.map(|index| in_flight.swap_remove(index));
         if in_flight.is_empty() {
-            self.in_flight.remove(&request_hash);
+            self.in_flight_merges.remove(&request_hash);
         }
         merge.map_or_else(Vec::new, |merge| merge.waiters)
     }
@@ -146,7 +146,7 @@ impl SingleFlightState {
             return;
         }
         self.cached_bytes += bytes;
-        self.cached.push_back(CachedMerge {
+        self.cached_merges.push_back(CachedMerge {
             request_hash,
             request,
             reply: reply.clone(),
@@ -178,15 +178,15 @@ impl SingleFlightRunner {
 
 impl ModuleRunner for SingleFlightRunner {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
-        // These requests never repeat: each operation has a unique dot, and a write is validated
-        // only once.
+        // Skip coalescing for operations and write validations, which never repeat: each operation
+        // has a unique id, and each write is validated once.
         if request.operation.is_some() || request.validate_only {
             return self.inner.submit(request, callback);
         }
         let request_hash = hash_request(&request);
         let callback = {
             let mut state = lock(&self.state);
-            if !state.cached.is_empty() {
+            if !state.cached_merges.is_empty() {
                 state.evict(self.clock.now().monotonic_ms);
                 if let Some((reply, fuel)) = state.cached_response(request_hash, &request) {
                     drop(state);
@@ -197,7 +197,7 @@ impl ModuleRunner for SingleFlightRunner {
                 return;
             };
             state
-                .in_flight
+                .in_flight_merges
                 .entry(request_hash)
                 .or_default()
                 .push(InFlightMerge { request: request.clone(), waiters: Vec::new() });
@@ -220,8 +220,8 @@ impl ModuleRunner for SingleFlightRunner {
                 }
                 waiters
             };
-            for other in waiters {
-                other(reply.clone(), fuel);
+            for waiter in waiters {
+                waiter(reply.clone(), fuel);
             }
             callback(reply, fuel);
         };
@@ -310,8 +310,8 @@ mod tests {
     fn concurrent_identical_merges_run_once() {
         let (inner, runner) = new_runner();
         let readers: Vec<_> = (0..16).map(|_| submit_merge(&runner, "a")).collect();
-        // Same dot and length but a different value, as can result from merging overlapping sibling
-        // sets.
+        // Submit a request that must not be coalesced: its sibling has the same dot (write id) and
+        // length but a different value, which can result from merging overlapping sibling sets.
         let other = submit_merge(&runner, "b");
         assert_eq!(inner.pending_count(), 2);
         inner.complete_next(1);
@@ -321,19 +321,21 @@ mod tests {
         assert!(other.try_recv().is_err());
         inner.complete_next(1);
         assert_eq!(other.try_recv(), Ok(Some(Bytes::from_static(b"b"))));
-        assert!(lock(&runner.state).in_flight.is_empty());
+        assert!(lock(&runner.state).in_flight_merges.is_empty());
     }
 
     #[test]
     fn only_expensive_merges_are_cached() {
         let (inner, runner) = new_runner();
-        let first = submit_merge(&runner, "a");
+        let expensive_result = submit_merge(&runner, "a");
         inner.complete_next(MIN_FUEL_TO_CACHE);
-        assert!(first.try_recv().is_ok() && submit_merge(&runner, "a").try_recv().is_ok());
+        assert!(
+            expensive_result.try_recv().is_ok() && submit_merge(&runner, "a").try_recv().is_ok()
+        );
         assert_eq!(inner.pending_count(), 0);
-        let cheap = submit_merge(&runner, "b");
+        let cheap_result = submit_merge(&runner, "b");
         inner.complete_next(MIN_FUEL_TO_CACHE - 1);
-        assert!(cheap.try_recv().is_ok() && submit_merge(&runner, "b").try_recv().is_err());
+        assert!(cheap_result.try_recv().is_ok() && submit_merge(&runner, "b").try_recv().is_err());
         assert_eq!(inner.pending_count(), 1);
         lock(&runner.state).evict(u64::MAX);
         assert_eq!(lock(&runner.state).cached_bytes, 0);

@@ -21,13 +21,13 @@ use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
 use crate::quarantine::{LastFailure, ModuleHealth};
 use crate::{ModuleCallback, ModuleRunner, single_flight};
 
-/// How long an item is reported as regressed after its last request. This is longer than an alert
-/// takes to fire.
+/// How long after its last request an item is reported as regressed (accepted only by another
+/// module version). Long enough for a monitoring alert to fire.
 pub const REGRESSION_TTL_MS: u64 = 3_600_000;
 /// Maximum number of rejected items tracked per module. The least recently requested is evicted.
 pub const MAX_TRACKED_ITEMS: usize = 1_024;
-/// Minimum interval between fallback attempts for an item when their result would not change the
-/// response.
+/// Minimum interval between retries of a rejected item with other module versions, when the retry
+/// could not change the client's response.
 const RECHECK_INTERVAL_MS: u64 = 60_000;
 
 /// An item that the current module version rejects or fails on.
@@ -176,59 +176,64 @@ impl VersionFallbackRunner {
         let is_data_type = request.render || request.operation.is_some();
         let cached_is_regressed =
             lock(&self.tracker).cached_is_regressed(&request, self.clock.now());
-        // Skip the fallback if it cannot change the response: it never serves plain values, and
-        // serves a data type's state only if it accepts that state.
+        // Skip the other module versions if they cannot change the response: either the item holds
+        // plain values, which only the current version may merge, or they recently rejected the
+        // item too.
         if cached_is_regressed.is_some_and(|is_regressed| !is_data_type || !is_regressed) {
             return callback(reply, fuel);
         }
-        let pending = PendingFallback { request, reply, fuel, callback };
-        self.try_version(pending, 0);
+        let pending_fallback = PendingFallback { request, reply, fuel, callback };
+        self.try_version(pending_fallback, 0);
     }
 
-    /// Tries the fallback version at `index`, and continues with the next one if it also rejects
-    /// the item.
-    fn try_version(&self, pending: PendingFallback, index: usize) {
-        let Some(fallback_digest) = pending.request.other_versions.get(index).copied() else {
-            self.record_rejection(&pending, false);
-            return (pending.callback)(pending.reply, pending.fuel);
+    /// Runs the request with the fallback module version at `index`, and continues with the next
+    /// version if this one also rejects the item.
+    fn try_version(&self, pending_fallback: PendingFallback, index: usize) {
+        let Some(fallback_digest) = pending_fallback.request.other_versions.get(index).copied()
+        else {
+            self.record_rejection(&pending_fallback, false);
+            return (pending_fallback.callback)(pending_fallback.reply, pending_fallback.fuel);
         };
-        let request_copy = ModuleRequest {
+        let fallback_request = ModuleRequest {
             digest: fallback_digest,
             other_versions: Arc::default(),
             is_substitute: true,
-            ..pending.request.clone()
+            ..pending_fallback.request.clone()
         };
-        let this = self.clone();
+        let runner = self.clone();
         let on_response = move |reply: ModuleResponse, fuel| {
-            let mut pending = pending;
-            pending.fuel += fuel;
+            let mut pending_fallback = pending_fallback;
+            pending_fallback.fuel += fuel;
             if !matches!(reply, ModuleResponse::Done { .. } | ModuleResponse::BadOperation { .. }) {
-                return this.try_version(pending, index + 1);
+                return runner.try_version(pending_fallback, index + 1);
             }
-            this.record_rejection(&pending, true);
-            let is_data_type = pending.request.render || pending.request.operation.is_some();
-            let response = if is_data_type { reply } else { pending.reply };
-            (pending.callback)(response, pending.fuel);
+            runner.record_rejection(&pending_fallback, true);
+            let is_data_type =
+                pending_fallback.request.render || pending_fallback.request.operation.is_some();
+            let response = if is_data_type { reply } else { pending_fallback.reply };
+            (pending_fallback.callback)(response, pending_fallback.fuel);
         };
-        self.inner.submit(request_copy, Box::new(on_response));
+        self.inner.submit(fallback_request, Box::new(on_response));
     }
 
-    fn record_rejection(&self, pending: &PendingFallback, is_regressed: bool) {
-        let error = failure_reason(&pending.reply).unwrap_or_default();
+    fn record_rejection(&self, pending_fallback: &PendingFallback, is_regressed: bool) {
+        let error = failure_reason(&pending_fallback.reply).unwrap_or_default();
         let now = self.clock.now();
-        lock(&self.tracker).record_rejection(&pending.request, error, is_regressed, now);
+        lock(&self.tracker).record_rejection(&pending_fallback.request, error, is_regressed, now);
         self.has_rejections.store(true, Ordering::Relaxed);
     }
 }
 
 impl ModuleRunner for VersionFallbackRunner {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
-        // New writes are validated by the current version only.
+        // Skip the fallback for write validation, which only the current module version performs,
+        // and when no other versions exist.
         if request.validate_only || request.other_versions.is_empty() {
             return self.inner.submit(request, callback);
         }
-        let (this, request_copy) = (self.clone(), request.clone());
-        let on_response = move |reply, fuel| this.on_response(request_copy, reply, fuel, callback);
+        let (runner, request_copy) = (self.clone(), request.clone());
+        let on_response =
+            move |reply, fuel| runner.on_response(request_copy, reply, fuel, callback);
         self.inner.submit(request, Box::new(on_response));
     }
 

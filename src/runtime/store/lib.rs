@@ -32,8 +32,9 @@ use kinfold_strict::storage::StoredNode;
 /// Number of periods into which a table's change log retention is divided. Changes are pruned a
 /// period at a time, so they may be kept up to one period longer.
 const RETENTION_PERIODS: u64 = 16;
-/// Number of recent sync points (matching positions in a peer's change log and the local one) kept
-/// per period. Several are needed because a reader may have lagged when its node failed.
+/// Number of sync points kept per retention period. A sync point maps a position in a peer's change
+/// log to the local log. Several are kept so that a lagging change feed consumer can still fail
+/// over to this node.
 const SYNC_POINTS_PER_PERIOD: usize = 8;
 
 /// Rows of at least this size count as large: a request must acquire a memory permit to hold one.
@@ -72,7 +73,8 @@ pub trait Store: Send + Sync + 'static {
     /// creation, and again after an unclean shutdown if the durability setting can lose commits.
     fn incarnation(&self) -> u64;
 
-    /// Durably replaces the incarnation. Called when peers reveal that the store was rolled back.
+    /// Durably replaces the store's incarnation id. Called when peers reveal that the store was
+    /// rolled back.
     fn renew_incarnation(&self, incarnation: u64) -> Result<(), StoreError>;
 
     /// Reads a named metadata record, or returns `None` if it does not exist. Blocks, so use it

@@ -111,9 +111,9 @@ pub struct MemoryStore {
 }
 
 struct MemoryStoreState {
-    stored: StoreSnapshot,
+    contents: StoreSnapshot,
     stats: StoreStats,
-    closed: bool,
+    is_closed: bool,
     disk_full: bool,
 }
 
@@ -122,13 +122,13 @@ impl MemoryStore {
     pub fn new(incarnation: u64) -> Self {
         MemoryStore {
             state: Mutex::new(MemoryStoreState {
-                stored: StoreSnapshot {
+                contents: StoreSnapshot {
                     incarnation,
                     strict: StrictMemoryStore::new(incarnation),
                     ..StoreSnapshot::default()
                 },
                 stats: StoreStats::default(),
-                closed: false,
+                is_closed: false,
                 disk_full: false,
             }),
         }
@@ -140,23 +140,23 @@ impl MemoryStore {
 
     /// Returns a copy of the store's current contents.
     pub fn snapshot(&self) -> StoreSnapshot {
-        self.state().stored.clone()
+        self.state().contents.clone()
     }
 
     /// Restores a snapshot, including its incarnation, and reopens the store. Simulates a crash
     /// that lost all later writes.
     pub fn restore(&self, snapshot: StoreSnapshot) {
         let mut state = self.state();
-        state.stored = snapshot;
-        state.closed = false;
+        state.contents = snapshot;
+        state.is_closed = false;
     }
 
     /// Returns all readable rows, ordered by partition, table, partition key and sort key.
     pub fn rows(&self) -> Vec<(Partition, ItemKey, Row)> {
         let state = self.state();
-        let rows = state.stored.rows.iter();
-        let readable = rows.filter(|(_, entry)| !entry.is_corrupt);
-        readable
+        let rows = state.contents.rows.iter();
+        let readable_rows = rows.filter(|(_, entry)| !entry.is_corrupt);
+        readable_rows
             .map(|((partition, key), entry)| (*partition, key.clone(), entry.row.clone()))
             .collect()
     }
@@ -164,33 +164,33 @@ impl MemoryStore {
     /// Returns a row, or `None` if it is absent or corrupt.
     pub fn row(&self, partition: Partition, key: &ItemKey) -> Option<Row> {
         let state = self.state();
-        let entry = state.stored.rows.get(&(partition, key.clone()))?;
+        let entry = state.contents.rows.get(&(partition, key.clone()))?;
         entry.if_readable().map(|entry| entry.row.clone())
     }
 
     /// Marks a row as corrupt until it is repaired. Returns false if it does not exist.
     pub fn corrupt_row(&self, partition: Partition, key: &ItemKey) -> bool {
         let mut state = self.state();
-        let entry = state.stored.rows.get_mut(&(partition, key.clone()));
+        let entry = state.contents.rows.get_mut(&(partition, key.clone()));
         entry.map(|entry| entry.is_corrupt = true).is_some()
     }
 
     /// Marks a strict table's item as corrupt until it is overwritten. Returns false if it does not
     /// exist.
     pub fn corrupt_strict_item(&self, group: Partition, key: &ItemKey) -> bool {
-        self.state().stored.strict.corrupt_item(group, key)
+        self.state().contents.strict.corrupt_item(group, key)
     }
 
     /// Silently removes a row, simulating a torn write. Returns false if it does not exist.
     pub fn remove_row(&self, partition: Partition, key: &ItemKey) -> bool {
         let item = (partition, key.clone());
-        self.state().stored.rows.remove(&item).is_some()
+        self.state().contents.rows.remove(&item).is_some()
     }
 
     /// Returns the keys of the corrupt rows, in order.
     pub fn corrupt_rows(&self) -> Vec<(Partition, ItemKey)> {
         let state = self.state();
-        let rows = state.stored.rows.iter();
+        let rows = state.contents.rows.iter();
         rows.filter(|(_, entry)| entry.is_corrupt).map(|(row_key, _)| row_key.clone()).collect()
     }
 
@@ -203,50 +203,50 @@ impl MemoryStore {
 
 impl MemoryStoreState {
     fn execute(&mut self, request: StoreRequest) -> Result<StoreReply, StoreError> {
-        if self.closed {
+        if self.is_closed {
             return Err(StoreError::Io("the store is closed".into()));
         }
         let corruption_count = &mut self.stats.corrupt_rows;
-        let stored = &mut self.stored;
+        let contents = &mut self.contents;
         let request = match request {
             StoreRequest::Strict(request) => {
                 if self.disk_full && StrictMemoryStore::is_write(&request) {
                     return Err(StoreError::Full);
                 }
-                return stored.strict.execute(request).map(StoreReply::Strict);
+                return contents.strict.execute(request).map(StoreReply::Strict);
             }
             StoreRequest::Read { partition, key } => {
-                let entry = stored.rows.get(&(partition, key.clone()));
+                let entry = contents.rows.get(&(partition, key.clone()));
                 let row = check_readable(entry, &key, corruption_count)?;
                 let row = row.map(|entry| (entry.row.clone(), entry.state_hash));
                 return Ok(StoreReply::Row(row));
             }
             StoreRequest::ReadStateHash { partition, key } => {
-                let entry = stored.rows.get(&(partition, key.clone()));
+                let entry = contents.rows.get(&(partition, key.clone()));
                 let row = check_readable(entry, &key, corruption_count)?;
                 return Ok(StoreReply::StateHash(row.map(|entry| entry.state_hash)));
             }
             StoreRequest::ReadForDedup { partition, key, idempotency, hash_only } => {
-                let entry = stored.rows.get(&(partition, key.clone()));
+                let entry = contents.rows.get(&(partition, key.clone()));
                 let row = check_readable(entry, &key, corruption_count)?;
-                return Ok(stored.read_with_evicted_keys(partition, row, idempotency, hash_only));
+                return Ok(contents.read_with_evicted_keys(partition, row, idempotency, hash_only));
             }
             StoreRequest::ReadHints { target, limit } => {
-                return Ok(StoreReply::Hints(stored.hints_for(target, limit, corruption_count)));
+                return Ok(StoreReply::Hints(contents.hints_for(target, limit, corruption_count)));
             }
             StoreRequest::CountHints => {
-                return Ok(StoreReply::HintCounts(stored.count_hints()));
+                return Ok(StoreReply::HintCounts(contents.count_hints()));
             }
             StoreRequest::CountPartitionHints { partition } => {
-                let hints = stored.hints.values();
+                let hints = contents.hints.values();
                 let count = hints.filter(|hint| hint.1 == partition).count();
                 return Ok(StoreReply::Count(count as u64));
             }
             StoreRequest::ScanLeaves { partition, after, limit } => {
-                return Ok(stored.scan_leaves(partition, after, limit, corruption_count));
+                return Ok(contents.scan_leaves(partition, after, limit, corruption_count));
             }
             StoreRequest::ReadBucketLeaves { partition, buckets, width, limit } => {
-                return Ok(stored.bucket_leaves(
+                return Ok(contents.bucket_leaves(
                     partition,
                     &buckets,
                     width,
@@ -255,20 +255,25 @@ impl MemoryStoreState {
                 ));
             }
             StoreRequest::ReadMany { partition, keys, max_bytes } => {
-                return Ok(stored.read_many(partition, keys, max_bytes, corruption_count));
+                return Ok(contents.read_many(partition, keys, max_bytes, corruption_count));
             }
             StoreRequest::Scan { partition, scan } => {
-                return stored.scan(partition, &scan, corruption_count);
+                return contents.scan(partition, &scan, corruption_count);
             }
-            StoreRequest::ReadChanges { params, class, max_bytes } => {
-                return Ok(stored.read_changes(&params, class, max_bytes, corruption_count));
+            StoreRequest::ReadChanges { params, replication_factor, max_bytes } => {
+                return Ok(contents.read_changes(
+                    &params,
+                    replication_factor,
+                    max_bytes,
+                    corruption_count,
+                ));
             }
-            change => change,
+            write_request => write_request,
         };
         if self.disk_full {
             return Err(StoreError::Full);
         }
-        let reply = stored.apply_write(request, corruption_count)?;
+        let reply = contents.apply_write(request, corruption_count)?;
         self.stats.commits += 1;
         self.stats.changes += 1;
         self.stats.batch_size_histogram[0] += 1;
@@ -312,9 +317,9 @@ impl StoreSnapshot {
                 Ok(StoreReply::Done)
             }
             StoreRequest::DropHints { hints } => {
-                let mut removed = Vec::new();
+                let mut leaf_changes = Vec::new();
                 for (id, partition, key, delivered_hash) in hints {
-                    removed.extend(self.drop_hint(
+                    leaf_changes.extend(self.drop_hint(
                         id,
                         partition,
                         key,
@@ -322,19 +327,19 @@ impl StoreSnapshot {
                         corruption_count,
                     ));
                 }
-                Ok(StoreReply::RowsDeleted(removed))
+                Ok(StoreReply::RowsDeleted(leaf_changes))
             }
             StoreRequest::DeleteRows { partition, items, hints } => {
-                let mut removed = Vec::new();
-                for (key, state) in items {
-                    removed.extend(self.delete_row(
+                let mut leaf_changes = Vec::new();
+                for (key, state_hash) in items {
+                    leaf_changes.extend(self.delete_row(
                         (partition, key),
-                        state,
+                        state_hash,
                         hints,
                         corruption_count,
                     ));
                 }
-                Ok(StoreReply::RowsDeleted(removed))
+                Ok(StoreReply::RowsDeleted(leaf_changes))
             }
             StoreRequest::DeleteCorruptRows { partition, keys } => {
                 self.delete_corrupt_rows(partition, keys);
@@ -381,54 +386,57 @@ impl StoreSnapshot {
         hints: &[NodeId],
         corruption_count: &mut u64,
     ) -> Result<StoreReply, StoreError> {
-        let item = (partition, key);
-        let entry = self.rows.get(&item);
+        let row_key = (partition, key);
+        let entry = self.rows.get(&row_key);
         let was_corrupt = entry.is_some_and(|entry| entry.is_corrupt);
-        let entry = match check_readable(entry, &item.1, corruption_count) {
+        let entry = match check_readable(entry, &row_key.1, corruption_count) {
             Err(_) if matches!(mutation, Mutation::Repair { .. }) => None,
             readable => readable?,
         };
-        let before = entry.map(|entry| entry.state_hash);
+        let hash_before = entry.map(|entry| entry.state_hash);
         let is_replicated = matches!(mutation, Mutation::Sync { .. });
         let row = entry.map(|entry| entry.row.clone());
         let lookup_keys = row.as_ref().map(|row| keys_to_look_up(&row.set, &mutation));
-        let evicted = self.evicted_keys.find(partition, &lookup_keys.unwrap_or_default());
-        let (new_row, outcome, newly_evicted) = apply_with_evicted_keys(row, &evicted, mutation);
-        // A peer's empty state cannot repair a corrupt row, because the item would then appear
-        // absent.
+        let evicted_keys = self.evicted_keys.find(partition, &lookup_keys.unwrap_or_default());
+        let (new_row, outcome, newly_evicted) =
+            apply_with_evicted_keys(row, &evicted_keys, mutation);
+        // Fail the repair of a corrupt row if the peer sent an empty state, because the item would
+        // then appear absent.
         if was_corrupt && new_row.is_none() {
-            return Err(corruption_error(&item.1));
+            return Err(corruption_error(&row_key.1));
         }
-        let mut after = before;
+        let mut hash_after = hash_before;
         let mut log_entry = None;
         if let Some(row) = new_row {
             if !row.set.is_well_formed() {
-                let key = item.1;
+                let key = row_key.1;
                 return Err(StoreError::Corrupt(format!(
                     "{key:?}: the change makes a sibling set that is not well formed"
                 )));
             }
             let state_hash = row.set.hash();
-            after = Some(state_hash);
-            if before != after && !(is_replicated && is_planted(PlantedBug::TransferUnlogged)) {
-                log_entry = self.changes.append(partition, &item.1, state_hash, &row.set);
+            hash_after = Some(state_hash);
+            if hash_before != hash_after
+                && !(is_replicated && is_planted(PlantedBug::TransferUnlogged))
+            {
+                log_entry = self.changes.append(partition, &row_key.1, state_hash, &row.set);
             }
             let entry = StoredRow { row, state_hash, is_corrupt: false };
-            self.rows.insert(item.clone(), entry);
+            self.rows.insert(row_key.clone(), entry);
         }
         self.evicted_keys.insert(partition, &newly_evicted);
         if let MutationOutcome::Written(_)
         | MutationOutcome::Synced { .. }
         | MutationOutcome::Replaced = outcome
         {
-            self.add_hints(partition, &item.1, hints);
+            self.add_hints(partition, &row_key.1, hints);
         }
-        let leaf = (before != after).then_some(LeafChange {
+        let leaf = (hash_before != hash_after).then_some(LeafChange {
             partition,
-            key: item.1,
-            before,
-            after,
-            repaired: was_corrupt,
+            key: row_key.1,
+            old_hash: hash_before,
+            new_hash: hash_after,
+            replaced_corrupt_row: was_corrupt,
             log_entry,
         });
         Ok(StoreReply::Updated(outcome, leaf))
@@ -438,20 +446,20 @@ impl StoreSnapshot {
     /// whether the row is now absent.
     fn remove_if_unchanged(
         &mut self,
-        item: &(Partition, ItemKey),
+        row_key: &(Partition, ItemKey),
         state: StateHash,
         corruption_count: &mut u64,
     ) -> (Option<LeafChange>, bool) {
-        match check_readable(self.rows.get(item), &item.1, corruption_count) {
+        match check_readable(self.rows.get(row_key), &row_key.1, corruption_count) {
             Ok(None) => (None, true),
             Ok(Some(entry)) if entry.state_hash == state => {
-                self.rows.remove(item);
+                self.rows.remove(row_key);
                 let leaf = LeafChange {
-                    partition: item.0,
-                    key: item.1.clone(),
-                    before: Some(state),
-                    after: None,
-                    repaired: false,
+                    partition: row_key.0,
+                    key: row_key.1.clone(),
+                    old_hash: Some(state),
+                    new_hash: None,
+                    replaced_corrupt_row: false,
                     log_entry: None,
                 };
                 (Some(leaf), true)
@@ -462,14 +470,14 @@ impl StoreSnapshot {
 
     fn delete_row(
         &mut self,
-        item: (Partition, ItemKey),
-        state: StateHash,
+        row_key: (Partition, ItemKey),
+        expected_hash: StateHash,
         delete_hints: bool,
         corruption_count: &mut u64,
     ) -> Option<LeafChange> {
-        let (leaf, is_absent) = self.remove_if_unchanged(&item, state, corruption_count);
+        let (leaf, is_absent) = self.remove_if_unchanged(&row_key, expected_hash, corruption_count);
         if delete_hints && is_absent {
-            self.drop_hints_of(&item);
+            self.drop_hints_of(&row_key);
         }
         leaf
     }
@@ -483,15 +491,15 @@ impl Store for MemoryStore {
     }
 
     fn large_row_bytes(&self, key: &ItemKey) -> u64 {
-        self.state().stored.max_large_row_bytes(|other| other == key)
+        self.state().contents.max_large_row_bytes(|other| other == key)
     }
 
     fn largest_row_bytes(&self, table: TableId) -> u64 {
-        self.state().stored.max_large_row_bytes(|key| key.table() == table)
+        self.state().contents.max_large_row_bytes(|key| key.table() == table)
     }
 
     fn incarnation(&self) -> u64 {
-        self.state().stored.incarnation
+        self.state().contents.incarnation
     }
 
     fn renew_incarnation(&self, incarnation: u64) -> Result<(), StoreError> {
@@ -499,16 +507,16 @@ impl Store for MemoryStore {
         if state.disk_full {
             return Err(StoreError::Full);
         }
-        state.stored.incarnation = incarnation;
+        state.contents.incarnation = incarnation;
         Ok(())
     }
 
     fn read_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
-        Ok(self.state().stored.meta.get(name).cloned())
+        Ok(self.state().contents.meta.get(name).cloned())
     }
 
     fn load_strict_state(&self) -> Result<StoredStrictState, StoreError> {
-        Ok(self.state().stored.strict.stored_node())
+        Ok(self.state().contents.strict.stored_node())
     }
 
     fn stats(&self) -> StoreStats {
@@ -516,6 +524,6 @@ impl Store for MemoryStore {
     }
 
     fn close(&self) {
-        self.state().closed = true;
+        self.state().is_closed = true;
     }
 }

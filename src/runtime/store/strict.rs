@@ -17,7 +17,8 @@ pub struct GroupRecord {
     pub hard_state: HardState,
     /// The replicated state as of the last applied entry.
     pub state: GroupState,
-    /// The state that this member still needs from its peers, or `None` if it has full state.
+    /// The data that this Raft member still needs from its peers, or `None` if the member's copy is
+    /// complete.
     pub missing_state: Option<MissingState>,
     /// Sequence number of the last commit, used to detect gaps after a failed write. Not persisted;
     /// 0 if unknown.
@@ -42,7 +43,7 @@ impl GroupRecord {
         &self,
         group: Partition,
         first_index: Index,
-        unapplied: Vec<Entry>,
+        unapplied_entries: Vec<Entry>,
     ) -> StoredGroup {
         let GroupState {
             members,
@@ -60,7 +61,7 @@ impl GroupRecord {
             version_offset,
             dedup_horizon_us,
             applied,
-            unapplied_entries: unapplied,
+            unapplied_entries,
             first_index,
             missing: self.missing_state.clone(),
             tracked_tables,
@@ -96,7 +97,7 @@ impl GroupRecord {
         commit: &Commit,
         last_index: Index,
     ) -> Result<(), StoreError> {
-        let (group, mut applied) = (commit.group, self.state.applied.0);
+        let (group, mut applied_index) = (commit.group, self.state.applied.0);
         if commit.depends_on_previous && commit.sequence != self.last_commit_number + 1 {
             let group = group.0;
             return Err(StoreError::Io(format!(
@@ -109,32 +110,32 @@ impl GroupRecord {
             snapshot_chunk.and_then(|snapshot_chunk| snapshot_chunk.state.as_ref())
         {
             let index = state.applied.0;
-            if index < applied {
+            if index < applied_index {
                 return Err(invalid_entry_error(
                     group,
                     "is a snapshot older than the applied state",
                     index,
                 ));
             }
-            applied = index;
+            applied_index = index;
             last_index = if *keep_log { last_index.max(index) } else { index };
         }
-        if let Some(first) = commit.append.first() {
-            if first.index <= applied {
+        if let Some(first_entry) = commit.append.first() {
+            if first_entry.index <= applied_index {
                 return Err(invalid_entry_error(
                     group,
                     "would overwrite an applied entry",
-                    first.index,
+                    first_entry.index,
                 ));
             }
-            if first.index > last_index + 1 {
+            if first_entry.index > last_index + 1 {
                 return Err(invalid_entry_error(
                     group,
                     "would leave a gap in the log",
-                    first.index,
+                    first_entry.index,
                 ));
             }
-            last_index = first.index - 1;
+            last_index = first_entry.index - 1;
         }
         for entry in &commit.append {
             if entry.index != last_index + 1 {
@@ -142,9 +143,9 @@ impl GroupRecord {
             }
             last_index = entry.index;
         }
-        let unapplied = commit.apply.iter().filter(|entry| entry.index > applied);
-        for (entry, next) in unapplied.zip(applied + 1..) {
-            if entry.index != next || entry.index > last_index {
+        let unapplied_entries = commit.apply.iter().filter(|entry| entry.index > applied_index);
+        for (entry, expected_index) in unapplied_entries.zip(applied_index + 1..) {
+            if entry.index != expected_index || entry.index > last_index {
                 return Err(invalid_entry_error(group, "cannot be applied yet", entry.index));
             }
         }

@@ -129,8 +129,8 @@ impl TransportIdentity {
 
     /// Sets the cluster id for all clones. Panics if a different id is already set.
     pub fn join_cluster(&self, cluster: ClusterId) {
-        let joined = *self.cluster.get_or_init(|| cluster);
-        assert_eq!(joined, cluster, "a running node cannot change clusters");
+        let current_cluster = *self.cluster.get_or_init(|| cluster);
+        assert_eq!(current_cluster, cluster, "a running node cannot change clusters");
     }
 }
 
@@ -175,10 +175,10 @@ struct TransportState {
     log_throttle: LogThrottle,
     incoming_permits: Arc<Semaphore>,
     /// Messages that could not be queued, waiting for a task to report them as undelivered.
-    rejected: Mutex<Vec<Input>>,
+    rejected_messages: Mutex<Vec<Input>>,
     rejected_notify: Notify,
     dropped_messages: AtomicU64,
-    closing: watch::Sender<bool>,
+    shutdown_signal: watch::Sender<bool>,
     /// Each task holds a clone of this sender, so the channel closes when all tasks have ended.
     /// `None` once the transport is closing.
     task_guard: Mutex<Option<mpsc::Sender<Infallible>>>,
@@ -209,15 +209,15 @@ impl HttpTransport {
             next_connection_id: AtomicU64::new(0),
             log_throttle: LogThrottle::default(),
             incoming_permits: Arc::new(Semaphore::new(MAX_INCOMING_CONNECTIONS)),
-            rejected: Mutex::default(),
+            rejected_messages: Mutex::default(),
             rejected_notify: Notify::new(),
             dropped_messages: AtomicU64::new(0),
-            closing: watch::Sender::new(false),
+            shutdown_signal: watch::Sender::new(false),
             task_guard: Mutex::new(Some(task_guard)),
             tasks_finished: tokio::sync::Mutex::new(tasks_finished),
         });
-        let spawned = shared.spawn(report_rejected_messages(shared.clone()));
-        assert!(spawned, "a new transport is not closing");
+        let was_spawned = shared.spawn(report_rejected_messages(shared.clone()));
+        assert!(was_spawned, "a new transport is not closing");
         HttpTransport { shared }
     }
 
@@ -256,13 +256,13 @@ impl HttpTransport {
     /// Flushes the queues of connected peers, reports other queued messages as undelivered, and
     /// stops all tasks. Later messages are dropped.
     pub async fn close(&self) {
-        self.shared.closing.send_replace(true);
+        self.shared.shutdown_signal.send_replace(true);
         // Drop the original sender, so that the channel closes when the last task exits.
         drop(lock(&self.shared.task_guard).take());
         let mut tasks_finished = self.shared.tasks_finished.lock().await;
-        let finished = tasks_finished.recv();
+        let all_tasks_finished = tasks_finished.recv();
         let timeout = Duration::from_millis(STALL_TIMEOUT_MS + 2 * DRAIN_TIMEOUT_MS);
-        if tokio::time::timeout(timeout, finished).await.is_err() {
+        if tokio::time::timeout(timeout, all_tasks_finished).await.is_err() {
             warn!(waited_ms = timeout.as_millis(), "peer connections did not close in time");
         }
     }
@@ -275,8 +275,8 @@ impl Transport for HttpTransport {
         self.shared.enqueue(Some(to), address, message);
     }
 
-    /// An undelivered message is reported with the placeholder node id, because the recipient's id
-    /// is unknown.
+    /// Queues a message for an address. If delivery fails, the recipient is reported as
+    /// `NodeId::UNSPECIFIED`, because its id is unknown.
     fn send_to_address(&self, address: &Address, message: Message) {
         let identity = &self.shared.identity;
         debug_assert_ne!(*address, identity.address, "a node does not write to itself");
@@ -316,20 +316,21 @@ impl TransportState {
 
     /// Completes once the transport starts closing.
     async fn wait_for_close(&self) {
-        let mut closing = self.closing.subscribe();
-        // This cannot fail, because `self` owns the sender.
-        let _ = closing.wait_for(|closing| *closing).await;
+        let mut is_closing = self.shutdown_signal.subscribe();
+        // Ignore the result: the wait fails only if the sender is dropped, and `self` owns the
+        // sender.
+        let _ = is_closing.wait_for(|is_closing| *is_closing).await;
     }
 
     fn is_closing(&self) -> bool {
-        *self.closing.borrow()
+        *self.shutdown_signal.borrow()
     }
 
     /// Queues a message on the link to `address`, or rejects it if that is not possible.
     fn enqueue(self: &Arc<Self>, to: Option<NodeId>, address: &Address, message: Message) {
         let bytes = frame::max_frame_bytes(&message);
-        let queued_at = message.remaining_timeout_ms().map(|_| Stopwatch::start());
-        let mut envelope = QueuedMessage { to, message, bytes, queue_timer: queued_at };
+        let queue_timer = message.remaining_timeout_ms().map(|_| Stopwatch::start());
+        let mut envelope = QueuedMessage { to, message, bytes, queue_timer };
         if bytes > frame::HEADER_BYTES + frame::MAX_FRAME_BYTES {
             warn!(%address, ?to, bytes, "a message is too large to send");
             return self.reject(envelope);
@@ -345,8 +346,8 @@ impl TransportState {
             };
             match link.enqueue(envelope) {
                 EnqueueResult::Queued => return,
-                EnqueueResult::Full(returned) => return self.reject(returned),
-                EnqueueResult::Closed(returned) => envelope = returned,
+                EnqueueResult::Full(returned_message) => return self.reject(returned_message),
+                EnqueueResult::Closed(returned_message) => envelope = returned_message,
             }
         }
     }
@@ -389,18 +390,18 @@ impl TransportState {
     /// Schedules a message that could not be queued to be reported as undelivered by a background
     /// task.
     fn reject(&self, envelope: QueuedMessage) {
-        let input = undelivered(envelope, true);
+        let input = undelivered_input(envelope, true);
         if self.is_closing() {
             debug!("a message is dropped: the transport is closing");
             return;
         }
-        let mut rejected = lock(&self.rejected);
-        if rejected.len() < MAX_REJECTED_MESSAGES {
-            rejected.push(input);
-            drop(rejected);
+        let mut rejected_messages = lock(&self.rejected_messages);
+        if rejected_messages.len() < MAX_REJECTED_MESSAGES {
+            rejected_messages.push(input);
+            drop(rejected_messages);
             self.rejected_notify.notify_one();
         } else {
-            drop(rejected);
+            drop(rejected_messages);
             if self.dropped_messages.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
                 warn!("dropping rejected messages: too many are waiting to be reported");
             }
@@ -409,11 +410,11 @@ impl TransportState {
 
     /// Reports a message as undelivered immediately. Call it only from the transport's own tasks.
     fn report_undelivered(&self, envelope: QueuedMessage) {
-        (self.deliver)(&mut vec![undelivered(envelope, false)]);
+        (self.deliver)(&mut vec![undelivered_input(envelope, false)]);
     }
 }
 
-fn undelivered(envelope: QueuedMessage, overloaded: bool) -> Input {
+fn undelivered_input(envelope: QueuedMessage, overloaded: bool) -> Input {
     let QueuedMessage { to, message, .. } = envelope;
     Input::Undelivered { to: to.unwrap_or(NodeId::UNSPECIFIED), message, overloaded }
 }
@@ -424,7 +425,7 @@ async fn report_rejected_messages(shared: Arc<TransportState>) {
             () = shared.rejected_notify.notified() => {}
             () = shared.wait_for_close() => return,
         }
-        let mut rejected = std::mem::take(&mut *lock(&shared.rejected));
-        (shared.deliver)(&mut rejected);
+        let mut rejected_messages = std::mem::take(&mut *lock(&shared.rejected_messages));
+        (shared.deliver)(&mut rejected_messages);
     }
 }

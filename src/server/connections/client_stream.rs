@@ -56,8 +56,8 @@ fn coalesce<T>(slices: &[IoSlice<'_>], write: impl FnOnce(&[u8]) -> T) -> Option
 pub(super) struct ConnectionState {
     /// Whether a request is being handled. Bytes read during that time belong to its body.
     pub(super) has_active_request: AtomicBool,
-    /// Whether this is a peer connection. Peers are exempt from the staleness check, because their
-    /// messages carry their own age.
+    /// Whether the connection comes from a peer node. Peer messages carry their own age, so they
+    /// skip the check for requests queued during a process pause.
     pub(super) is_peer: AtomicBool,
     /// Whether the request being read was queued in the socket during a process pause.
     pub(super) request_is_stale: AtomicBool,
@@ -66,21 +66,24 @@ pub(super) struct ConnectionState {
 /// Applies backpressure to one connection: delays reading its next request until a permit is
 /// available or `max_wait` has elapsed.
 pub(super) struct ReadGate {
-    gate: Arc<ConcurrencyLimiter>,
+    concurrency_limiter: Arc<ConcurrencyLimiter>,
     pause_detector: Arc<PauseDetector>,
     pause_tracker: PauseTracker,
     pub(super) state: Arc<ConnectionState>,
-    /// Notifies the connection of a free permit. Set while the connection waits, as is
-    /// `wait_deadline`, which is only cleared by the next read.
+    /// Completes when the concurrency limiter has a free permit. `Some` only while the connection
+    /// waits for a permit.
     permit_available: Option<Pin<Box<OwnedNotified>>>,
     wait_deadline: Option<Pin<Box<Sleep>>>,
     max_wait: Duration,
 }
 
 impl ReadGate {
-    pub(super) fn new(gate: Arc<ConcurrencyLimiter>, pause_detector: Arc<PauseDetector>) -> Self {
+    pub(super) fn new(
+        concurrency_limiter: Arc<ConcurrencyLimiter>,
+        pause_detector: Arc<PauseDetector>,
+    ) -> Self {
         ReadGate {
-            gate,
+            concurrency_limiter,
             pause_detector,
             pause_tracker: PauseTracker::new(),
             state: Arc::default(),
@@ -93,22 +96,25 @@ impl ReadGate {
     /// Returns `Ready` when the connection may read: it has an active request, a permit is free, or
     /// the wait has timed out.
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        while !self.state.has_active_request.load(Ordering::Relaxed) && self.gate.is_full() {
+        while !self.state.has_active_request.load(Ordering::Relaxed)
+            && self.concurrency_limiter.is_full()
+        {
             let max_wait = self.max_wait;
             let wait_deadline =
                 self.wait_deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(max_wait)));
             if wait_deadline.as_mut().poll(context).is_ready() {
                 break;
             }
-            let gate = &self.gate;
-            let permit_available =
-                self.permit_available.get_or_insert_with(|| Box::pin(gate.wait_for_capacity()));
+            let concurrency_limiter = &self.concurrency_limiter;
+            let permit_available = self
+                .permit_available
+                .get_or_insert_with(|| Box::pin(concurrency_limiter.wait_for_capacity()));
             ready!(permit_available.as_mut().poll(context));
             self.permit_available = None;
         }
         if let Some(mut permit_available) = self.permit_available.take() {
-            // Consume any pending notification. Dropping it would wake the next waiter, which would
-            // find the permit already taken.
+            // Consume any pending permit notification. Dropping the notification unread would wake
+            // the next waiter, which would find the permit already taken.
             let _consumed = permit_available.as_mut().poll(context);
         }
         Poll::Ready(())
@@ -138,7 +144,7 @@ impl ReadGate {
     fn after_read(&mut self, was_pending: bool) {
         if self.wait_deadline.take().is_some() && was_pending {
             // This connection is idle and does not need the permit, so wake the next waiter.
-            self.gate.wake_waiter();
+            self.concurrency_limiter.wake_waiter();
         }
     }
 }
@@ -170,11 +176,11 @@ impl<S> ClientStream<S> {
     fn check_write_stall<T>(
         &mut self,
         context: &mut Context<'_>,
-        written: Poll<io::Result<T>>,
+        write_poll: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        if written.is_ready() {
+        if write_poll.is_ready() {
             self.stall_timer = None;
-            return written;
+            return write_poll;
         }
         let max_stall = self.max_stall;
         let stall_timer = self.stall_timer.get_or_insert_with(|| {
@@ -200,10 +206,10 @@ impl<S: AsyncRead + ReceiveAge + Unpin> AsyncRead for ClientStream<S> {
             return Pin::new(&mut this.stream).poll_read(context, buffer);
         };
         ready!(read_gate.poll_ready(context));
-        let filled = buffer.filled().len();
+        let filled_len_before = buffer.filled().len();
         let read = Pin::new(&mut this.stream).poll_read(context, buffer);
         read_gate.after_read(read.is_pending());
-        if buffer.filled().len() > filled {
+        if buffer.filled().len() > filled_len_before {
             read_gate.check_staleness(&this.stream)?;
         }
         read
@@ -216,13 +222,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.check_write_stall(context, written)
+        let write_poll = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.check_write_stall(context, write_poll)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = Pin::new(&mut self.stream).poll_flush(context);
-        self.check_write_stall(context, flushed)
+        let flush_poll = Pin::new(&mut self.stream).poll_flush(context);
+        self.check_write_stall(context, flush_poll)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -239,9 +245,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut stream = Pin::new(&mut self.stream);
-        let written = coalesce(bytes, |coalesced| stream.as_mut().poll_write(context, coalesced));
-        let written = written.unwrap_or_else(|| stream.poll_write_vectored(context, bytes));
-        self.check_write_stall(context, written)
+        let write_poll =
+            coalesce(bytes, |coalesced| stream.as_mut().poll_write(context, coalesced));
+        let write_poll = write_poll.unwrap_or_else(|| stream.poll_write_vectored(context, bytes));
+        self.check_write_stall(context, write_poll)
     }
 }
 
@@ -272,19 +279,19 @@ mod tests {
 
     #[tokio::test]
     async fn read_waits_for_permit_or_timeout() {
-        let gate = Arc::new(ConcurrencyLimiter::new(1));
+        let concurrency_limiter = Arc::new(ConcurrencyLimiter::new(1));
         let gated_stream = |max_wait_ms| {
             let (server, client) = tokio::io::duplex(64);
             let read_gate = ReadGate {
                 max_wait: Duration::from_millis(max_wait_ms),
-                ..ReadGate::new(gate.clone(), Arc::new(PauseDetector::new()))
+                ..ReadGate::new(concurrency_limiter.clone(), Arc::new(PauseDetector::new()))
             };
             let state = read_gate.state.clone();
             (ClientStream::new(ZeroDelayStream(server)).with_read_gate(read_gate), client, state)
         };
         let mut permits = Vec::new();
-        while !gate.is_full() {
-            permits.push(gate.try_acquire().expect("a permit"));
+        while !concurrency_limiter.is_full() {
+            permits.push(concurrency_limiter.try_acquire().expect("a permit"));
         }
         let mut byte = [0; 1];
         let (mut server, mut client, state) = gated_stream(600_000);
@@ -301,8 +308,8 @@ mod tests {
         assert!(!reader.is_finished(), "read without a free permit");
         drop(permits.pop());
         let mut server = reader.await.expect("the idle connection passes the permit on");
-        permits.push(gate.try_acquire().expect("a permit"));
-        assert!(gate.is_full());
+        permits.push(concurrency_limiter.try_acquire().expect("a permit"));
+        assert!(concurrency_limiter.is_full());
         // The body of an active request is read without waiting for a permit.
         state.has_active_request.store(true, Ordering::Relaxed);
         server.read_exact(&mut byte).await.expect("read");
@@ -327,7 +334,8 @@ mod tests {
         assert_eq!(coalesced(&[&long, b""]).as_deref(), Some(&long[..]));
         assert_eq!(coalesced(&[b"h", &long]), None);
         assert_eq!(coalesced(&[&long, b"", b"t"]), None);
-        // A single slice is passed through, whatever its size.
+        // A single slice needs no copy, so it is written directly even if it exceeds
+        // `MAX_COALESCED_BYTES`.
         let longer = [7; MAX_COALESCED_BYTES + 1];
         assert_eq!(coalesced(&[&longer]).as_deref(), Some(&longer[..]));
     }

@@ -20,7 +20,7 @@ pub fn save_access_keys(staging: &BackupFile<'_>, keys: &[Value]) -> Result<(), 
             "INSERT OR REPLACE INTO access_keys (id, key) VALUES (?1, ?2)",
             (id, key.to_string()),
         );
-        staging.with_path(result)?;
+        staging.with_path_context(result)?;
     }
     Ok(())
 }
@@ -29,7 +29,7 @@ pub fn save_access_keys(staging: &BackupFile<'_>, keys: &[Value]) -> Result<(), 
 /// and does not fail the restore.
 pub fn restore_access_keys(
     file: &BackupFile<'_>,
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     clock: ClusterClock,
     report: &mut RestoreReport,
 ) -> Result<(), BackupError> {
@@ -37,14 +37,14 @@ pub fn restore_access_keys(
         let mut keys = file.connection.prepare("SELECT key FROM access_keys ORDER BY id")?;
         keys.query_map([], |row| row.get(0))?.collect()
     };
-    for key in file.with_path(keys())? {
+    for key in file.with_path_context(keys())? {
         let key: Value = serde_json::from_str(&key).unwrap_or_default();
-        // Skip expired keys.
+        // Skip expired access keys.
         let expires_at_us = key["expires"].as_str().and_then(parse_time_us);
         if expires_at_us.is_some_and(|expires_at_us| expires_at_us <= clock.now_us()) {
             continue;
         }
-        match source.restore_access_key(&key) {
+        match cluster_client.restore_access_key(&key) {
             Ok(()) => report.restored_access_keys += 1,
             Err(BackupError::Rejected { problem, .. }) => {
                 report.access_key_error = Some(problem.to_string());

@@ -21,8 +21,8 @@ use crate::table_setup::majority;
 
 /// Maximum number of items in a change feed response.
 const PAGE_LIMIT: usize = 1_000;
-/// A response below this size, `PAGE_LIMIT` and `LAST_PAGE_MAX_MS` was not truncated, so it reaches
-/// the end of the change feed.
+/// Size threshold for detecting the end of the change feed. A page is the last one if it is below
+/// this size, has fewer than `PAGE_LIMIT` items, and took less than `LAST_PAGE_MAX_MS`.
 const LAST_PAGE_MAX_BYTES: usize = 1 << 20;
 const LAST_PAGE_MAX_MS: u64 = 500;
 
@@ -36,8 +36,11 @@ pub fn cursor_metadata_key(table: &str) -> String {
 
 /// Returns a cursor at the current end of the table's change feed, or `None` if the table has no
 /// change feed.
-fn latest_cursor(source: &ClusterClient, table: &TableInfo) -> Result<Option<String>, BackupError> {
-    Ok(fetch_changes(source, table, "")?.map(|changes| changes.cursor))
+fn latest_cursor(
+    cluster_client: &ClusterClient,
+    table: &TableInfo,
+) -> Result<Option<String>, BackupError> {
+    Ok(fetch_changes(cluster_client, table, "")?.map(|changes| changes.cursor))
 }
 
 /// Saves each table's change feed cursor for the next run. Must be called before any table is read.
@@ -45,7 +48,7 @@ fn latest_cursor(source: &ClusterClient, table: &TableInfo) -> Result<Option<Str
 /// cannot build on that read.
 pub fn save_cursors(
     tables: &[TableScanPlan],
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
     staging: &BackupFile<'_>,
 ) -> Result<(), BackupError> {
@@ -53,7 +56,7 @@ pub fn save_cursors(
         let has_majority = table.r >= majority(table.info.definition.n, cluster);
         let cursor = match &table.feed_changes {
             Some((_, cursor)) => Some(cursor.clone()),
-            None if has_majority => latest_cursor(source, &table.info)?,
+            None if has_majority => latest_cursor(cluster_client, &table.info)?,
             None => None,
         };
         staging
@@ -65,7 +68,7 @@ pub fn save_cursors(
 /// Returns the buckets that changed since `cursor` and the new cursor, or `None` if the change feed
 /// is unavailable.
 pub fn changed_buckets_since(
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
     table: &TableInfo,
     id: TableId,
@@ -75,7 +78,7 @@ pub fn changed_buckets_since(
     let mut buckets: BTreeMap<u32, BTreeSet<u32>> = BTreeMap::new();
     loop {
         let started_ms = clock.now().monotonic_ms;
-        let Some(changes) = fetch_changes(source, table, &cursor)? else {
+        let Some(changes) = fetch_changes(cluster_client, table, &cursor)? else {
             return Ok(None);
         };
         cursor = changes.cursor;
@@ -90,8 +93,8 @@ pub fn changed_buckets_since(
             let partition =
                 RingPosition::from_key(&table.name, partition_key).partition(cluster.partitions);
             let key = ItemKey::new(id, partition_key, sort_key);
-            let changed = buckets.entry(partition.0).or_default();
-            changed.insert(bucket_of(&key, MAX_WIDTH));
+            let changed_buckets = buckets.entry(partition.0).or_default();
+            changed_buckets.insert(bucket_of(&key, MAX_WIDTH));
         }
         let elapsed_ms = clock.now().monotonic_ms - started_ms;
         let is_last_page = changes.items.len() < PAGE_LIMIT
@@ -99,9 +102,10 @@ pub fn changed_buckets_since(
             && elapsed_ms < LAST_PAGE_MAX_MS;
         if is_last_page || changes.items.is_empty() {
             let with_width = |buckets| (MAX_WIDTH, Arc::new(buckets));
-            let changed = buckets.into_iter();
-            let changed = changed.map(|(partition, buckets)| (partition, with_width(buckets)));
-            return Ok(Some((changed.collect(), cursor)));
+            let changed_buckets = buckets.into_iter();
+            let changed_buckets =
+                changed_buckets.map(|(partition, buckets)| (partition, with_width(buckets)));
+            return Ok(Some((changed_buckets.collect(), cursor)));
         }
     }
 }
@@ -109,18 +113,19 @@ pub fn changed_buckets_since(
 /// Fetches one page of the change feed. Returns `None` if the table has no change feed or the node
 /// rejects the request.
 fn fetch_changes(
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     table: &TableInfo,
     cursor: &str,
 ) -> Result<Option<Changes>, BackupError> {
     if table.definition.changes.is_none() {
         return Ok(None);
     }
-    let call = source.client().table(&table.name).changes();
+    let call = cluster_client.client().table(&table.name).changes();
     let call = call.since(cursor).parameter("limit", PAGE_LIMIT);
-    match source.block_on(call.into_future()) {
+    match cluster_client.block_on(call.into_future()) {
         Ok(changes) => Ok(Some(changes)),
-        // The caller falls back to comparing checksums.
+        // Treat a rejection as "no change feed", so that the caller finds changes by comparing
+        // partition checksums.
         Err(ClientError::Refused(problem)) => {
             tracing::debug!(table = %table.name, %problem, "change feed is unavailable");
             Ok(None)

@@ -23,15 +23,15 @@ pub type ChecksumsByPartition = BTreeMap<(u32, u32), PartitionHashes>;
 pub fn fetch_checksums(
     tables: &[TableScanPlan],
     cluster: &ClusterInfo,
-    sources: &[ClusterClient],
+    cluster_clients: &[ClusterClient],
     staging: &BackupFile<'_>,
 ) -> Result<(), BackupError> {
-    // Skip tables read from less than a majority: the items may not match the checksums, and the
-    // next run would miss the difference.
+    // Skip tables that are read from less than a majority of replicas: their backed-up items may
+    // not match the checksums, and the next backup run would miss the difference.
     let tables = tables
         .iter()
-        // Tables backed up through their change feed need no checksums, and strict tables have
-        // none.
+        // Skip strict tables, which have no checksums, and tables backed up through their change
+        // feed, which need none.
         .filter(|table| !table.info.definition.is_strict())
         .filter(|table| table.feed_changes.is_none())
         .filter(|table| table.r >= majority(table.info.definition.n, cluster));
@@ -41,9 +41,9 @@ pub fn fetch_checksums(
     let all_checksums = Mutex::new(ChecksumsByPartition::new());
     for (&replica_count, table) in &table_by_n {
         let next_segment = AtomicU32::new(0);
-        // Only a primary has a partition's checksums, so try each client in turn: each prefers a
-        // different node.
-        let fetch_segments = |first_source: usize| -> Result<(), BackupError> {
+        // Ask each client in turn until all of a segment's checksums are fetched: only a
+        // partition's primaries have its checksums, and each client prefers a different node.
+        let fetch_segments = |first_client_index: usize| -> Result<(), BackupError> {
             loop {
                 let segment = next_segment.fetch_add(1, Ordering::Relaxed);
                 if segment >= segments {
@@ -57,23 +57,31 @@ pub fn fetch_checksums(
                     hashes_only: false,
                     buckets: None,
                 };
-                let mut fetched = BTreeMap::new();
-                for attempt in 0..sources.len() {
-                    let source = &sources[(first_source + attempt) % sources.len()];
-                    for checksums in source.partition_checksums(&request)? {
-                        fetched.entry((replica_count, checksums.partition)).or_insert(checksums);
+                let mut segment_checksums = BTreeMap::new();
+                for attempt in 0..cluster_clients.len() {
+                    let cluster_client =
+                        &cluster_clients[(first_client_index + attempt) % cluster_clients.len()];
+                    for checksums in cluster_client.partition_checksums(&request)? {
+                        segment_checksums
+                            .entry((replica_count, checksums.partition))
+                            .or_insert(checksums);
                     }
-                    if fetched.len() as u32 == segment_start(segment + 1) - segment_start(segment) {
+                    if segment_checksums.len() as u32
+                        == segment_start(segment + 1) - segment_start(segment)
+                    {
                         break;
                     }
                 }
-                all_checksums.lock().unwrap_or_else(PoisonError::into_inner).extend(fetched);
+                all_checksums
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .extend(segment_checksums);
             }
         };
         std::thread::scope(|scope| {
             let fetch_segments = &fetch_segments;
-            let workers = (0..sources.len())
-                .map(|first_source| scope.spawn(move || fetch_segments(first_source)));
+            let workers = (0..cluster_clients.len())
+                .map(|first_client_index| scope.spawn(move || fetch_segments(first_client_index)));
             let workers: Vec<_> = workers.collect();
             workers.into_iter().try_for_each(|worker| match worker.join() {
                 Ok(result) => result,
@@ -99,7 +107,7 @@ fn save_checksums(
             "INSERT INTO sums (copies, partition, sums) VALUES (?1, ?2, ?3)",
             (replica_count, partition, checksums.to_bytes()),
         );
-        staging.with_path(result)?;
+        staging.with_path_context(result)?;
     }
     Ok(())
 }
@@ -117,5 +125,5 @@ pub fn load_checksums(file: &BackupFile<'_>) -> Result<ChecksumsByPartition, Bac
         }
         Ok(all_checksums)
     };
-    file.with_path(query())
+    file.with_path_context(query())
 }

@@ -80,7 +80,8 @@ mod tests {
         for (offsets_us, expected) in [
             (vec![], 0),
             (vec![900_000, 1_100_000], 0),
-            // In the next two cases the local clock is wrong. In the last, one of three nodes is.
+            // In the next two cases the local clock is wrong. In the last case, the clock of one of
+            // three nodes is wrong.
             (vec![60 * DAY_US; 2], 60 * DAY_US),
             (vec![-60 * DAY_US; 6], -60 * DAY_US),
             (vec![0, 0, -60 * DAY_US, -60 * DAY_US, 0, 0], 0),

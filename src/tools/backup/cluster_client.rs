@@ -94,7 +94,7 @@ pub struct SegmentRequest<'a> {
 }
 
 impl SegmentRequest<'_> {
-    fn request(&self) -> Request {
+    fn build_request(&self) -> Request {
         let (segment_number, segment_count) = self.segment;
         Request::get(copies_path(self.table))
             .query("segment", &format!("{segment_number}/{segment_count}"))
@@ -110,8 +110,8 @@ impl ClusterClient {
         ClusterClient { client, runtime, max_attempts: MAX_ATTEMPTS, in_background: true }
     }
 
-    /// Returns a copy whose requests are not throttled as background work, for use while clients
-    /// are blocked.
+    /// Returns a clone of this client whose requests are not throttled as background work. Used
+    /// while application writes are blocked.
     pub fn with_foreground_priority(&self) -> Self {
         ClusterClient { in_background: false, ..self.clone() }
     }
@@ -148,7 +148,7 @@ impl ClusterClient {
         }
     }
 
-    /// Returns a copy that makes only one attempt per request.
+    /// Returns a clone of this client that makes only one attempt per request.
     pub fn without_retries(&self) -> Self {
         ClusterClient { max_attempts: 1, ..self.clone() }
     }
@@ -204,7 +204,7 @@ impl ClusterClient {
 
     /// Fetches the cluster's id and size. Any access key may read them.
     pub fn cluster(&self) -> Result<ClusterInfo, BackupError> {
-        let too_old = || {
+        let old_release_error = || {
             BackupError::Unsupported(
                 "the node runs release 0.1 and does not report its cluster id; upgrade all nodes \
                  first"
@@ -213,7 +213,7 @@ impl ClusterClient {
         };
         let reply = match self.send("querying the cluster", Request::get("/v1/cluster/ring")) {
             Err(BackupError::Rejected { problem, .. }) if problem.status == 404 => {
-                return Err(too_old());
+                return Err(old_release_error());
             }
             reply => reply?,
         };
@@ -221,7 +221,7 @@ impl ClusterClient {
         let nodes = ring["nodes"].as_array().map_or(0, Vec::len);
         let partitions = ring["partitions"].as_u64().unwrap_or_default();
         Ok(ClusterInfo {
-            id: ring["cluster"].as_str().ok_or_else(too_old)?.to_owned(),
+            id: ring["cluster"].as_str().ok_or_else(old_release_error)?.to_owned(),
             partitions: u32::try_from(partitions).unwrap_or_default().max(1),
             node_count: u32::try_from(nodes).unwrap_or(u32::MAX).max(1),
             clock_skew_us: reply.header("date").and_then(offset_from_date_header),
@@ -254,9 +254,9 @@ impl ClusterClient {
             }
             other => other?,
         };
-        let pinned = table.definition.reconciler_digest.as_ref().map(Digest::to_string);
-        let current = response["digest"].as_str().unwrap_or_default().to_owned();
-        let digest = pinned.unwrap_or(current);
+        let pinned_digest = table.definition.reconciler_digest.as_ref().map(Digest::to_string);
+        let current_digest = response["digest"].as_str().unwrap_or_default().to_owned();
+        let digest = pinned_digest.unwrap_or(current_digest);
         let versions = response["versions"].as_array().into_iter().flatten();
         let built_in = versions
             .filter(|version| version["digest"] == *digest)
@@ -280,7 +280,7 @@ impl ClusterClient {
         scan: &SegmentRequest<'_>,
         cursor: Option<&str>,
     ) -> Result<(Vec<BackupRecord>, Option<String>, u64), BackupError> {
-        let mut request = scan.request();
+        let mut request = scan.build_request();
         if let Some((width, selected)) = &scan.buckets {
             let mut body = Vec::new();
             backup_stream::write(
@@ -348,12 +348,13 @@ impl ClusterClient {
         Ok(self.fetch_records(&format!("reading table {table}"), request)?.0)
     }
 
-    /// Fetches the checksums of those partitions in the segment for which the node has them.
+    /// Fetches the checksums of the scan segment's partitions. The node omits partitions for which
+    /// it has no checksums.
     pub fn partition_checksums(
         &self,
         scan: &SegmentRequest<'_>,
     ) -> Result<Vec<PartitionHashes>, BackupError> {
-        let request = scan.request().query("sums", "true");
+        let request = scan.build_request().query("sums", "true");
         let (records, ..) =
             self.fetch_records(&format!("inspecting table {}", scan.table), request)?;
         let checksums = records.into_iter().filter_map(|record| match record {
@@ -442,7 +443,8 @@ impl ClusterClient {
         Ok(response["keys"].as_array().cloned().unwrap_or_default())
     }
 
-    /// Recreates a backed-up access key. An existing key is left unchanged.
+    /// Recreates a backed-up access key. If the cluster already has that access key, it is left
+    /// unchanged.
     pub fn restore_access_key(&self, key: &Value) -> Result<(), BackupError> {
         let id = key["id"].as_str().unwrap_or_default();
         let mut body = Map::new();
@@ -495,22 +497,22 @@ impl ClusterClient {
 /// clusters. Skips endpoints that do not respond within `timeout`. Returns a clock adjusted to the
 /// responding nodes.
 pub fn check_endpoints(
-    sources: &[ClusterClient],
+    cluster_clients: &[ClusterClient],
     id: &str,
     timeout: Duration,
 ) -> Result<ClusterClock, BackupError> {
     let (sender, responses) = channel();
-    for source in sources {
-        let (source, sender) = (source.clone(), sender.clone());
+    for cluster_client in cluster_clients {
+        let (cluster_client, sender) = (cluster_client.clone(), sender.clone());
         // The thread is detached, so that a hung endpoint cannot block past the timeout.
-        std::thread::spawn(move || sender.send(source.without_retries().cluster()));
+        std::thread::spawn(move || sender.send(cluster_client.without_retries().cluster()));
     }
     drop(sender);
     let stopwatch = Stopwatch::start();
     let mut skews_us = Vec::new();
     loop {
-        let remaining = timeout.saturating_sub(Duration::from_nanos(stopwatch.elapsed_ns()));
-        match responses.recv_timeout(remaining) {
+        let remaining_time = timeout.saturating_sub(Duration::from_nanos(stopwatch.elapsed_ns()));
+        match responses.recv_timeout(remaining_time) {
             Ok(Ok(cluster)) if cluster.id != id => {
                 let message =
                     "the endpoints belong to several clusters; specify nodes of a single cluster";

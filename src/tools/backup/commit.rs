@@ -34,7 +34,7 @@ pub struct TableBackup {
     /// Time at which the backup run finished, in RFC 3339 format.
     pub finished_at: String,
     /// Number of the backup run to restore items from.
-    pub backup: i64,
+    pub run_number: i64,
     /// Target time of a point-in-time restore, in microseconds since the Unix epoch.
     pub restore_point_us: Option<u64>,
 }
@@ -60,17 +60,18 @@ pub fn latest_table_backup(
     table_backup_as_of(file, table, i64::MAX)
 }
 
-/// Returns the table's metadata as of run number `backup`, or `None` if no run had read it by then.
+/// Returns the table's metadata as of backup run `run_number`, or `None` if no run had read the
+/// table by then.
 pub fn table_backup_as_of(
     file: &BackupFile<'_>,
     table: &str,
-    backup: i64,
+    run_number: i64,
 ) -> Result<Option<TableBackup>, BackupError> {
     let result = file.connection.query_row(
         "SELECT definition, module, owners_read = 0, tables.items, finished_at
          FROM tables JOIN backups USING (backup)
          WHERE table_name = ?1 AND backup <= ?2 ORDER BY backup DESC LIMIT 1",
-        (table, backup),
+        (table, run_number),
         |row| {
             Ok(TableBackup {
                 definition: row.get(0)?,
@@ -78,28 +79,29 @@ pub fn table_backup_as_of(
                 is_dropped: row.get(2)?,
                 items: row.get::<_, i64>(3)?.cast_unsigned(),
                 finished_at: row.get(4)?,
-                backup,
+                run_number,
                 restore_point_us: None,
             })
         },
     );
-    file.with_path(result.optional())
+    file.with_path_context(result.optional())
 }
 
 /// Returns the number and content checksum of the latest completed run, or `None` if there is none.
 pub fn latest_run(file: &BackupFile<'_>) -> Result<Option<(i64, Checksum)>, BackupError> {
-    let newest = "SELECT max(backup) FROM backups";
-    let newest: Option<i64> =
-        file.with_path(file.connection.query_row(newest, [], |row| row.get(0)))?;
-    let newest = newest.map(|backup| Ok((backup, checksum_after_run(file, backup)?)));
-    newest.transpose()
+    let latest_run_number = "SELECT max(backup) FROM backups";
+    let latest_run_number: Option<i64> =
+        file.with_path_context(file.connection.query_row(latest_run_number, [], |row| row.get(0)))?;
+    let latest_run_number =
+        latest_run_number.map(|run_number| Ok((run_number, checksum_after_run(file, run_number)?)));
+    latest_run_number.transpose()
 }
 
-/// Returns the checksum of all items after run number `backup`.
-pub fn checksum_after_run(file: &BackupFile<'_>, backup: i64) -> Result<Checksum, BackupError> {
+/// Returns the checksum of all items after backup run `run_number`.
+pub fn checksum_after_run(file: &BackupFile<'_>, run_number: i64) -> Result<Checksum, BackupError> {
     let sum = "SELECT checksum FROM backups WHERE backup = ?1";
-    let sum = file.connection.query_row(sum, [backup], |row| row.get(0));
-    file.with_path(sum).map(|sum: Vec<u8>| decode_checksum(&sum))
+    let sum = file.connection.query_row(sum, [run_number], |row| row.get(0));
+    file.with_path_context(sum).map(|sum: Vec<u8>| decode_checksum(&sum))
 }
 
 /// Decodes a stored checksum. Returns 0 if it has the wrong length.
@@ -122,13 +124,13 @@ pub fn record_table(
             )?;
         }
         let definition = serde_json::Value::Object(table.json.clone()).to_string();
-        let backup: i64 = staging.connection.query_row(
+        let run_number: i64 = staging.connection.query_row(
             "SELECT CAST(value AS INTEGER) FROM notes WHERE name = 'backup'",
             [],
             |row| row.get(0),
         )?;
         let digest = module.map(|module| &module.digest);
-        let values = (backup, &table.name, definition, digest, read_quorum);
+        let values = (run_number, &table.name, definition, digest, read_quorum);
         staging
             .connection
             .execute(
@@ -139,7 +141,7 @@ pub fn record_table(
             )
             .map(drop)
     };
-    staging.with_path(insert())?;
+    staging.with_path_context(insert())?;
     match module.filter(|module| module.built_in) {
         Some(module) => staging.set_metadata(&built_in_metadata_key(&module.digest), "true"),
         None => Ok(()),
@@ -200,16 +202,17 @@ pub fn commit_run(
 ) -> Result<BackupReport, BackupError> {
     let path = staging.path.to_owned();
     let file_error = |source| BackupError::File { path: plan.file.clone(), source };
-    // Keep a handle while the file is attached, to protect SQLite's POSIX locks (see `BackupFile`).
+    // Hold a shared handle to the backup file while SQLite has it attached: closing another
+    // descriptor of the file would release SQLite's POSIX locks.
     let file_handle = backup_exists.then(|| SharedFile::open(&plan.file)).transpose();
     let _file_handle = file_handle.map_err(file_error)?;
     if backup_exists {
         let backup_path = plan.file.to_string_lossy().into_owned();
-        let attached = staging.connection.execute("ATTACH ?1 AS old", [backup_path]);
-        staging.with_path(attached)?;
+        let attach_result = staging.connection.execute("ATTACH ?1 AS old", [backup_path]);
+        staging.with_path_context(attach_result)?;
         staging.execute(&format!("PRAGMA old.cache_size = -{CACHE_KIB}"))?;
     }
-    staging.with_path(staging.connection.busy_timeout(BUSY_TIMEOUT))?;
+    staging.with_path_context(staging.connection.busy_timeout(BUSY_TIMEOUT))?;
     let result = commit_transaction(
         plan,
         cluster,
@@ -218,7 +221,7 @@ pub fn commit_run(
         backup_exists,
         now_us,
     );
-    let report = staging.with_path(result).map_err(|error| match error {
+    let report = staging.with_path_context(result).map_err(|error| match error {
         BackupError::Busy(_) => BackupError::InUse(plan.file.clone()),
         other => other,
     })?;
@@ -228,8 +231,9 @@ pub fn commit_run(
         drop(staging);
         remove(&path)?;
     } else {
-        let renamed = fs::rename(&path, &plan.file).and_then(|()| sync_parent_dir(&plan.file));
-        renamed.map_err(file_error)?;
+        let rename_result =
+            fs::rename(&path, &plan.file).and_then(|()| sync_parent_dir(&plan.file));
+        rename_result.map_err(file_error)?;
         drop(staging);
     }
     Ok(report)
@@ -260,8 +264,8 @@ fn commit_transaction(
     };
     let (run_number, started_us) =
         (metadata_i64("backup")?, metadata_i64("begun_us")?.cast_unsigned());
-    let changed = query_i64("SELECT count(*) FROM main.items")?;
-    let deleted = query_i64("SELECT count(*) FROM main.gone")?;
+    let changed_count = query_i64("SELECT count(*) FROM main.items")?;
+    let deleted_count = query_i64("SELECT count(*) FROM main.gone")?;
     let staged_checksum = sum_checksums(connection, "SELECT checksum FROM main.stored")?;
     connection.execute_batch("BEGIN")?;
     let retention_us = effective_retention_us(plan, connection, backup_exists)?;
@@ -309,8 +313,8 @@ fn commit_transaction(
     Ok(BackupReport {
         run_number,
         items: items.cast_unsigned(),
-        items_changed: changed.cast_unsigned(),
-        items_deleted: deleted.cast_unsigned(),
+        items_changed: changed_count.cast_unsigned(),
+        items_deleted: deleted_count.cast_unsigned(),
         dropped_tables,
         finished_us: now_us,
         ..BackupReport::default()
@@ -327,11 +331,11 @@ fn effective_retention_us(
     if plan.retention_us.is_some() || !backup_exists {
         return Ok(plan.retention_us);
     }
-    let stored =
+    let stored_retention =
         connection.query_row("SELECT value FROM old.notes WHERE name = 'keep_us'", [], |row| {
             row.get::<_, String>(0)
         });
-    Ok(stored.optional()?.and_then(|text| text.parse().ok()))
+    Ok(stored_retention.optional()?.and_then(|text| text.parse().ok()))
 }
 
 /// Selects the ids of the items that this run replaces or deletes.
@@ -346,8 +350,8 @@ fn merge_staged_items(
     staged_checksum: Checksum,
 ) -> rusqlite::Result<Checksum> {
     if is_full {
-        // Delete orphaned items that are missing from the `places` index, where no run would find
-        // them. The full run has staged them again.
+        // Delete items that are missing from the key index (the SQL table `places`), where no
+        // backup run would find them. This full run has staged those items again.
         connection
             .execute_batch("DELETE FROM old.items WHERE id NOT IN (SELECT id FROM old.places)")?;
     }
@@ -357,8 +361,8 @@ fn merge_staged_items(
     let total_checksum = staged_checksum
         .wrapping_add(sum_checksums(connection, previous_sql)?)
         .wrapping_sub(sum_checksums(connection, &superseded_sql)?);
-    if let Some(backup) = until_run {
-        archive_superseded_items(connection, backup)?;
+    if let Some(run_number) = until_run {
+        archive_superseded_items(connection, run_number)?;
     }
     if is_full {
         delete_corrupt_archived_items(connection)?;
@@ -416,21 +420,21 @@ fn finalize_staging_file(connection: &Connection) -> rusqlite::Result<()> {
 
 /// Records the item count of each table in this run and returns the total number of items in the
 /// file.
-fn count_items(connection: &Connection, schema: &str, backup: i64) -> rusqlite::Result<i64> {
+fn count_items(connection: &Connection, schema: &str, run_number: i64) -> rusqlite::Result<i64> {
     connection.execute(
         &format!(
             "UPDATE {schema}.tables SET items =
                  (SELECT count(*) FROM {schema}.places WHERE places.table_name = tables.table_name)
              WHERE backup = ?1"
         ),
-        [backup],
+        [run_number],
     )?;
     let sql = format!("SELECT count(*) FROM {schema}.items");
     connection.query_row(&sql, [], |row| row.get(0))
 }
 
 /// Copies replaced and deleted items to `earlier_items`, under new ids.
-fn archive_superseded_items(connection: &Connection, backup: i64) -> rusqlite::Result<()> {
+fn archive_superseded_items(connection: &Connection, run_number: i64) -> rusqlite::Result<()> {
     let columns = ITEM_COLUMNS.strip_suffix(", id").unwrap_or(ITEM_COLUMNS);
     connection.execute_batch(&format!(
         "CREATE TEMP TABLE moved AS SELECT id AS old_id, row_number() OVER (ORDER BY id) +
@@ -438,7 +442,7 @@ fn archive_superseded_items(connection: &Connection, backup: i64) -> rusqlite::R
                  (SELECT ifnull(max(id), 0) FROM main.stored)) AS new_id
          FROM ({SUPERSEDED_IDS_SQL});
          INSERT INTO old.earlier_items ({columns}, id, until_backup)
-             SELECT {columns}, new_id, {backup} FROM temp.moved JOIN old.items ON id = old_id;
+             SELECT {columns}, new_id, {run_number} FROM temp.moved JOIN old.items ON id = old_id;
          INSERT INTO old.stored (id, checksum, state, row)
              SELECT new_id, checksum, state, row FROM temp.moved JOIN old.stored ON id = old_id;
          DROP TABLE temp.moved;"
@@ -496,7 +500,7 @@ fn remove_table(
 fn mark_dropped_tables(
     connection: &Connection,
     schema: &str,
-    backup: i64,
+    run_number: i64,
     existing: &[TableInfo],
 ) -> rusqlite::Result<Vec<String>> {
     let sql = format!(
@@ -505,17 +509,18 @@ fn mark_dropped_tables(
          AND backup < ?1 ORDER BY table_name"
     );
     let mut statement = connection.prepare(&sql)?;
-    let missing =
-        statement.query_map([backup], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
-    let mut missing: Vec<(String, String, Option<String>)> = missing.collect::<Result<_, _>>()?;
-    missing.retain(|(name, ..)| existing.iter().all(|existing| existing.name != *name));
-    for (name, definition, module) in &missing {
+    let dropped_tables =
+        statement.query_map([run_number], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
+    let mut dropped_tables: Vec<(String, String, Option<String>)> =
+        dropped_tables.collect::<Result<_, _>>()?;
+    dropped_tables.retain(|(name, ..)| existing.iter().all(|existing| existing.name != *name));
+    for (name, definition, module) in &dropped_tables {
         connection.execute(
             &format!("INSERT INTO {schema}.tables VALUES (?1, ?2, ?3, ?4, 0, 0)"),
-            (backup, name, definition, module),
+            (run_number, name, definition, module),
         )?;
     }
-    Ok(missing.into_iter().map(|(name, ..)| name).collect())
+    Ok(dropped_tables.into_iter().map(|(name, ..)| name).collect())
 }
 
 /// Returns the time before which runs are pruned. Uses the earlier of now and the previous run's
@@ -524,21 +529,22 @@ fn mark_dropped_tables(
 fn retention_cutoff_us(
     connection: &Connection,
     schema: &str,
-    backup: i64,
+    run_number: i64,
     now_us: u64,
     retention_us: Option<u64>,
 ) -> rusqlite::Result<u64> {
     let Some(retention_us) = retention_us else {
         return Ok(now_us);
     };
-    let previous = connection.query_row(
+    let previous_finish_time = connection.query_row(
         &format!(
             "SELECT finished_at FROM {schema}.backups WHERE backup < ?1 ORDER BY backup DESC LIMIT 1"
         ),
-        [backup],
+        [run_number],
         |row| row.get::<_, String>(0),
     );
-    let previous_us = previous.optional()?.and_then(|finished_at| parse_time_us(&finished_at));
+    let previous_us =
+        previous_finish_time.optional()?.and_then(|finished_at| parse_time_us(&finished_at));
     Ok(now_us.min(previous_us.unwrap_or(now_us)).saturating_sub(retention_us))
 }
 
@@ -555,10 +561,10 @@ fn prune_runs(connection: &Connection, schema: &str, cutoff_us: u64) -> rusqlite
     let is_old = |(_, finished_at): &&(i64, String)| {
         parse_time_us(finished_at).is_none_or(|at_us| at_us < cutoff_us)
     };
-    for (backup, _) in runs.iter().filter(is_old) {
+    for (run_number, _) in runs.iter().filter(is_old) {
         for table in ["backups", "tables"] {
             let sql = format!("DELETE FROM {schema}.{table} WHERE backup = ?1");
-            connection.execute(&sql, [backup])?;
+            connection.execute(&sql, [run_number])?;
         }
     }
     let unreferenced_ids_sql = format!(

@@ -49,9 +49,9 @@ pub struct CopyPlan {
 pub struct CopyReport {
     /// Number of items in the new table.
     pub items: u64,
-    /// Number of items that this run wrote to or deleted from the new table.
+    /// Number of items that this table copy run wrote to or deleted from the new table.
     pub sent: u64,
-    /// Whether this run resumed an earlier one.
+    /// Whether this run resumed an earlier, interrupted table copy.
     pub resumed: bool,
     /// Whether the switchover to the new table is complete.
     pub switched: bool,
@@ -64,18 +64,18 @@ pub struct CopyReport {
 /// Copies `plan.from` into the strict table `plan.to`, and switches over if requested.
 pub fn copy(
     plan: &CopyPlan,
-    sources: &[ClusterClient],
+    cluster_clients: &[ClusterClient],
     on_progress: ProgressCallback<'_>,
 ) -> Result<CopyReport, BackupError> {
-    let source = &sources[0];
-    let cluster = source.cluster()?;
-    let clock = check_endpoints(sources, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
+    let cluster_client = &cluster_clients[0];
+    let cluster = cluster_client.cluster()?;
+    let clock = check_endpoints(cluster_clients, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
     clock.warn_if_skewed();
-    let tables = source.tables()?;
+    let tables = cluster_client.tables()?;
     let find_table = |name: &str| tables.iter().find(|table| table.name == name);
-    let old = find_table(&plan.from)
+    let source_table = find_table(&plan.from)
         .ok_or_else(|| BackupError::NoSuchTable(plan.from.clone(), "in the cluster"))?;
-    if is_already_switched(plan, old, find_table(&plan.to))? {
+    if is_already_switched(plan, source_table, find_table(&plan.to))? {
         return Ok(CopyReport {
             switched: true,
             was_already_complete: true,
@@ -83,17 +83,23 @@ pub fn copy(
         });
     }
     if plan.switch {
-        cutover::check_all_nodes_up(sources, &plan.from)?;
+        cutover::check_all_nodes_up(cluster_clients, &plan.from)?;
     }
-    let run = format!("{COPY_SOURCE_PREFIX}{},{}", plan.from, SystemClock::new().now().wall_us);
-    let target =
-        target::prepare_target(source, &cluster, old, find_table(&plan.to), &plan.to, &run)?;
-    if old.definition.changes.is_none() {
-        source.patch_table(&plan.from, &json!({ "changes": CHANGE_FEED_RETENTION }))?;
+    let run_id = format!("{COPY_SOURCE_PREFIX}{},{}", plan.from, SystemClock::new().now().wall_us);
+    let target = target::prepare_target(
+        cluster_client,
+        &cluster,
+        source_table,
+        find_table(&plan.to),
+        &plan.to,
+        &run_id,
+    )?;
+    if source_table.definition.changes.is_none() {
+        cluster_client.patch_table(&plan.from, &json!({ "changes": CHANGE_FEED_RETENTION }))?;
     }
-    let r = majority(old.definition.n, &cluster);
-    let copier = ItemCopier::new(sources, &cluster, clock, old, &target, r);
-    let mut feed = ChangeFeedReader::start(source, old)?;
+    let r = majority(source_table.definition.n, &cluster);
+    let copier = ItemCopier::new(cluster_clients, &cluster, clock, source_table, &target, r);
+    let mut feed = ChangeFeedReader::start(cluster_client, source_table)?;
     if target.resumed {
         copier.copy_differences(on_progress)?;
     } else {
@@ -107,7 +113,7 @@ pub fn copy(
         cutover::cut_over(
             plan,
             &copier,
-            all_replicas_quorum(old, &cluster),
+            all_replicas_quorum(source_table, &cluster),
             &mut feed,
             on_progress,
         )?;
@@ -122,20 +128,21 @@ pub fn copy(
 /// or is read-only from an unfinished switchover that this run would not complete.
 fn is_already_switched(
     plan: &CopyPlan,
-    old: &TableInfo,
-    new: Option<&TableInfo>,
+    source_table: &TableInfo,
+    target_table: Option<&TableInfo>,
 ) -> Result<bool, BackupError> {
-    let is_available = new.is_some_and(|new| new.definition.restoring.is_none());
-    match old.definition.moved_to.as_deref() {
-        Some(new) if new != plan.to => {
-            unsupported(format!("the table {new} has replaced {}", plan.from))
+    let is_available =
+        target_table.is_some_and(|target_table| target_table.definition.restoring.is_none());
+    match source_table.definition.moved_to.as_deref() {
+        Some(target_table) if target_table != plan.to => {
+            unsupported(format!("the table {target_table} has replaced {}", plan.from))
         }
         Some(_) if !is_available && !plan.switch => unsupported(format!(
             "{0} rejects writes because an earlier cutover was interrupted: add --switch to \
              finish it, or make {0} writable again with `kinfold table set {0} --moved-to ''`",
             plan.from
         )),
-        moved => Ok(moved.is_some() && is_available),
+        moved_to => Ok(moved_to.is_some() && is_available),
     }
 }
 
@@ -145,16 +152,16 @@ fn unsupported<T>(reason: String) -> Result<T, BackupError> {
 
 /// Reads the source table's change feed during a copy.
 struct ChangeFeedReader {
-    source: ClusterClient,
+    cluster_client: ClusterClient,
     table: String,
     cursor: String,
 }
 
 impl ChangeFeedReader {
     /// Starts reading at the current end of the change feed.
-    fn start(source: &ClusterClient, table: &TableInfo) -> Result<Self, BackupError> {
+    fn start(cluster_client: &ClusterClient, table: &TableInfo) -> Result<Self, BackupError> {
         let mut feed = ChangeFeedReader {
-            source: source.clone(),
+            cluster_client: cluster_client.clone(),
             table: table.name.clone(),
             cursor: String::new(),
         };
@@ -164,13 +171,13 @@ impl ChangeFeedReader {
 
     /// Fetches the next page of changes. The client retries transient errors.
     fn fetch_changes(&self) -> Result<Changes, BackupError> {
-        let call = self.source.client().table(&self.table).changes();
+        let call = self.cluster_client.client().table(&self.table).changes();
         let call = if self.cursor.is_empty() {
             call
         } else {
             call.since(&self.cursor).parameter("limit", CHANGE_BATCH_SIZE)
         };
-        Ok(self.source.block_on(call.into_future())?)
+        Ok(self.cluster_client.block_on(call.into_future())?)
     }
 
     /// Copies one page of changes. Returns the number of items and whether more changes may be
@@ -182,8 +189,8 @@ impl ChangeFeedReader {
     ) -> Result<(usize, bool), BackupError> {
         let changes = match self.fetch_changes() {
             Ok(changes) => changes,
-            // The cursor is no longer valid, because it expired or its nodes are gone. Restart the
-            // feed and compare the tables in full.
+            // Restart the change feed and compare the tables in full: the feed cursor has expired,
+            // or the nodes that it refers to are gone.
             Err(BackupError::Client(ClientError::Refused(problem)))
                 if matches!(&*problem.code, "cursor_expired" | "invalid_cursor") =>
             {

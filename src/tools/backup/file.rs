@@ -106,7 +106,8 @@ fn roll_back_hot_journal(path: &Path) {
     if !Path::new(&journal).exists() {
         return;
     }
-    // Errors are ignored here: the read that follows fails too and reports the cause.
+    // Run a query on a writable connection to trigger the rollback. Ignore errors: the caller's
+    // next read then fails too and reports the cause.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     if let Ok(connection) = Connection::open_with_flags(path, flags) {
         let result = connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
@@ -123,7 +124,8 @@ fn is_unusable(error: &BackupError) -> bool {
         BackupError::Sqlite { source, .. } => matches!(
             source.sqlite_error_code(),
             Some(
-                // The file may have been left by a run under another user, such as root.
+                // Count permission errors as unusable too: a backup run under another user, such as
+                // root, may have left the staging file.
                 ErrorCode::CannotOpen
                     | ErrorCode::PermissionDenied
                     | ErrorCode::ReadOnly
@@ -189,9 +191,10 @@ impl<'p> BackupFile<'p> {
         let connection = Connection::open_with_flags(path, flags);
         let connection = connection.map_err(|source| BackupError::sqlite(path, source))?;
         let file = BackupFile { connection, _file_handle: file_handle, path };
-        file.with_path(file.connection.busy_timeout(BUSY_TIMEOUT))?;
+        file.with_path_context(file.connection.busy_timeout(BUSY_TIMEOUT))?;
         if !writable {
-            // The transaction is deferred: the first read takes the shared lock.
+            // Begin a deferred transaction, so that all reads see one snapshot. The first read
+            // takes SQLite's shared lock.
             file.execute("BEGIN")?;
         }
         file.check_format()?;
@@ -205,7 +208,7 @@ impl<'p> BackupFile<'p> {
     }
 
     fn query_i64(&self, sql: &str) -> Result<i64, BackupError> {
-        self.with_path(self.connection.query_row(sql, [], |row| row.get(0)))
+        self.with_path_context(self.connection.query_row(sql, [], |row| row.get(0)))
     }
 
     /// Fails unless the file is a backup in a supported format.
@@ -221,8 +224,8 @@ impl<'p> BackupFile<'p> {
         }
     }
 
-    /// Opens or creates the staging file of a backup run, with an exclusive lock. A file left by an
-    /// interrupted run only saves time, so it is deleted if it is unusable.
+    /// Opens or creates the staging file of a backup run, with an exclusive lock. An unusable
+    /// staging file from an interrupted run is deleted, which only loses that run's progress.
     pub fn open_staging(path: &'p Path) -> Result<Self, BackupError> {
         match BackupFile::try_open_staging(path) {
             Err(error) if is_unusable(&error) => {
@@ -240,10 +243,11 @@ impl<'p> BackupFile<'p> {
         let connection = connection.map_err(|source| BackupError::sqlite(path, source))?;
         let file = BackupFile { connection, _file_handle: file_handle, path };
         // Do not wait for the lock: another run holds it until that run has finished with the file.
-        file.with_path(file.connection.busy_timeout(Duration::ZERO))?;
+        file.with_path_context(file.connection.busy_timeout(Duration::ZERO))?;
         file.set_temp_directory()?;
         file.execute("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE")?;
-        // A run that was killed right after it started leaves an empty database.
+        // Treat a database without tables as new: a backup run that was killed right after it
+        // started leaves such a file.
         let is_new = file.query_i64("SELECT count(*) FROM sqlite_schema")? == 0;
         if !is_new {
             file.check_format()?;
@@ -291,16 +295,16 @@ impl<'p> BackupFile<'p> {
         let value =
             self.connection
                 .query_row("SELECT value FROM notes WHERE name = ?1", [name], |row| row.get(0));
-        self.with_path(value.optional())
+        self.with_path_context(value.optional())
     }
 
     /// Sets a value in the `notes` metadata table.
     pub fn set_metadata(&self, name: &str, value: &str) -> Result<(), BackupError> {
-        self.with_path(set_metadata(&self.connection, "main", name, value))
+        self.with_path_context(set_metadata(&self.connection, "main", name, value))
     }
 
     /// Converts an SQLite error to a `BackupError` that includes the file's path.
-    pub fn with_path<T>(&self, result: rusqlite::Result<T>) -> Result<T, BackupError> {
+    pub fn with_path_context<T>(&self, result: rusqlite::Result<T>) -> Result<T, BackupError> {
         result.map_err(|source| BackupError::sqlite(self.path, source))
     }
 }

@@ -63,20 +63,20 @@ const RETENTION_MARGIN_US: i64 = 30_000_000;
 /// Number and timestamps of a backup run.
 #[derive(Clone, Copy)]
 pub struct BackupRunInfo {
-    pub backup: i64,
+    pub run_number: i64,
     pub started_us: u64,
     pub now_us: u64,
 }
 
 fn has_history_tables(file: &BackupFile<'_>) -> Result<bool, BackupError> {
-    file.with_path(file.connection.table_exists(None, "histories"))
+    file.with_path_context(file.connection.table_exists(None, "histories"))
 }
 
 /// Appends a table's new history records to the backup, after the run has scanned the table's
 /// items.
 pub fn fetch_history(
     file: &BackupFile<'_>,
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     table: &TableInfo,
     run: BackupRunInfo,
 ) -> Result<(), BackupError> {
@@ -87,7 +87,7 @@ pub fn fetch_history(
         return delete_history(file, name, "", &[]);
     };
     file.execute(SCHEMA)?;
-    let history_bounds = source.history_bounds(name)?;
+    let history_bounds = cluster_client.history_bounds(name)?;
     let (started_us, oldest_us) = (run.started_us as i64, run.now_us as i64 - retention_us);
     // Resume from the previous run only if the cluster still retains every change since then.
     let previous_run = connection.query_row(
@@ -96,7 +96,7 @@ pub fn fetch_history(
         params![name, history_bounds.key_prefix.0, oldest_us + RETENTION_MARGIN_US],
         |row| Ok((row.get::<_, i64>(0)?, row.get::<_, String>(1)?)),
     );
-    let previous_run = file.with_path(previous_run.optional())?;
+    let previous_run = file.with_path_context(previous_run.optional())?;
     let previous_run = previous_run.and_then(|(since_us, value)| {
         Some((since_us, serde_json::from_str::<Vec<Version>>(&value).ok()?))
     });
@@ -115,23 +115,29 @@ pub fn fetch_history(
         if pending_cursors.iter().all(Option::is_none) {
             break;
         }
-        insert_records(file, name, source.history_records(name, &pending_cursors)?, &mut cursors)?;
+        insert_records(
+            file,
+            name,
+            cluster_client.history_records(name, &pending_cursors)?,
+            &mut cursors,
+        )?;
     }
-    // It is unknown when history was enabled, so the restorable range starts at the first record.
-    let earliest = connection.query_row(
+    // Start the restorable time range at the earliest history record, because the time at which
+    // history was enabled is unknown.
+    let earliest_record_us = connection.query_row(
         "SELECT min(at_us) FROM history WHERE table_name = ?1",
         [name],
         |row| row.get(0),
     );
-    let first_us = file.with_path::<Option<i64>>(earliest)?.unwrap_or(started_us);
+    let first_us = file.with_path_context::<Option<i64>>(earliest_record_us)?.unwrap_or(started_us);
     let since_us =
         since_us.unwrap_or(first_us).max(oldest_us + RETENTION_MARGIN_US).min(started_us);
     let cursors = serde_json::to_string(&cursors).expect("numbers");
     let result = connection.execute(
         "INSERT OR REPLACE INTO histories VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
-        params![name, run.backup, since_us, started_us, history_bounds.key_prefix.0, cursors],
+        params![name, run.run_number, since_us, started_us, history_bounds.key_prefix.0, cursors],
     );
-    file.with_path(result)?;
+    file.with_path_context(result)?;
     delete_history(file, name, "AND at_us < ?2", &[since_us - RETENTION_MARGIN_US])
 }
 
@@ -152,7 +158,7 @@ fn delete_history(
         [("histories", condition.replace("at_us", "until_us")), ("history", condition.to_owned())]
     {
         let sql = format!("DELETE FROM {sql_table} WHERE table_name = ?1 {condition}");
-        file.with_path(file.connection.execute(&sql, &values[..]))?;
+        file.with_path_context(file.connection.execute(&sql, &values[..]))?;
     }
     Ok(())
 }
@@ -164,21 +170,22 @@ fn insert_records(
     groups: Vec<(Partition, ChangeBatch)>,
     cursors: &mut [Version],
 ) -> Result<(), BackupError> {
-    let sql_transaction = file.with_path(file.connection.unchecked_transaction())?;
+    let sql_transaction = file.with_path_context(file.connection.unchecked_transaction())?;
     let sql = "INSERT OR IGNORE INTO history VALUES (NULL, ?1, ?2, ?3, ?4, ?5, ?6)";
-    let mut insert = file.with_path(file.connection.prepare_cached(sql))?;
-    for (group, ChangeBatch { changes, cursor: reached, .. }) in groups {
+    let mut insert = file.with_path_context(file.connection.prepare_cached(sql))?;
+    for (group, ChangeBatch { changes, cursor: new_cursor, .. }) in groups {
         for ChangedItem { version, changed_at_us, new_state, .. } in changes {
             let record = match new_state {
                 ItemAfterChange::Item(row) => HistoryRecord::decode(&row.value),
                 _ => None,
             };
-            let unreadable = || {
+            let unreadable_history_error = || {
                 BackupError::Unsupported(format!(
                     "the history of {table} was written by another release"
                 ))
             };
-            let HistoryRecord { key, old, transaction, .. } = record.ok_or_else(unreadable)?;
+            let HistoryRecord { key, old, transaction, .. } =
+                record.ok_or_else(unreadable_history_error)?;
             let (_, partition_key, sort_key) = key.parts();
             let key = ItemKey::new(TableId(0), &partition_key, sort_key.as_deref());
             let old = old
@@ -193,13 +200,13 @@ fn insert_records(
                 transaction.map(|id| id.0),
                 old
             ];
-            file.with_path(insert.execute(row))?;
+            file.with_path_context(insert.execute(row))?;
         }
         if let Some(cursor) = cursors.get_mut(group.0 as usize) {
-            *cursor = reached.max(*cursor);
+            *cursor = new_cursor.max(*cursor);
         }
     }
-    file.with_path(sql_transaction.commit())
+    file.with_path_context(sql_transaction.commit())
 }
 
 /// Returns the run number and restore time of each table that can be restored to `at_us`. The time
@@ -221,7 +228,7 @@ pub fn restore_points(
         let at_us = at_us.map_or(i64::MAX, |at_us| at_us as i64);
         file.connection.prepare(sql)?.query_map([at_us], parse_row)?.collect()
     };
-    file.with_path(query())
+    file.with_path_context(query())
 }
 
 /// Calls `visit` for each item of a backed-up table, rewound to the table's restore time if it has
@@ -237,17 +244,21 @@ pub fn for_each_item(
         "CREATE TEMP TABLE IF NOT EXISTS rewound (item_key BLOB PRIMARY KEY, id INTEGER, place INTEGER);
          DELETE FROM temp.rewound;",
     )?;
-    let rewinds = table_backup
+    let has_rewound_items = table_backup
         .restore_point_us
         .map(|at_us| connection.execute(REWIND_SQL, params![at_us as i64, table]));
-    let rewinds = file.with_path(rewinds.transpose())?.is_some_and(|items| items > 0);
-    let mut has_changed =
-        file.with_path(connection.prepare("SELECT 1 FROM temp.rewound WHERE item_key = ?1"))?;
+    let has_rewound_items =
+        file.with_path_context(has_rewound_items.transpose())?.is_some_and(|items| items > 0);
+    let mut has_changed = file
+        .with_path_context(connection.prepare("SELECT 1 FROM temp.rewound WHERE item_key = ?1"))?;
     for_each_row(file, Some(table), &mut |row| match row {
-        verify::CheckedRow::Intact(stored) if stored.existed_in_run(table_backup.backup) => {
-            let key = stored.item.key();
-            let changed_later = rewinds && file.with_path(has_changed.exists([key.as_bytes()]))?;
-            stored
+        verify::CheckedRow::Intact(stored_item)
+            if stored_item.existed_in_run(table_backup.run_number) =>
+        {
+            let key = stored_item.item.key();
+            let changed_later = has_rewound_items
+                && file.with_path_context(has_changed.exists([key.as_bytes()]))?;
+            stored_item
                 .item
                 .sibling_set()
                 .filter(|_| !changed_later)
@@ -255,15 +266,15 @@ pub fn for_each_item(
         }
         _ => Ok(()),
     })?;
-    if !rewinds {
+    if !has_rewound_items {
         return Ok(());
     }
     let old_states = "SELECT history.item_key, old FROM temp.rewound JOIN history USING (id) WHERE old IS NOT NULL";
-    let mut old_states = file.with_path(connection.prepare(old_states))?;
-    for row in file.with_path(
+    let mut old_states = file.with_path_context(connection.prepare(old_states))?;
+    for row in file.with_path_context(
         old_states.query_map([], |row| Ok((row.get::<_, Vec<u8>>(0)?, row.get::<_, Vec<u8>>(1)?))),
     )? {
-        let (key, old) = file.with_path(row)?;
+        let (key, old) = file.with_path_context(row)?;
         let decoded = ItemKey::decode(&key)
             .and_then(|key| Some((backup_stream::decode_row(&key, &old).ok()?, key)));
         let corruption_error = || {

@@ -52,7 +52,8 @@ impl Default for TextOrBytes {
 
 impl TextOrBytes {
     pub fn new(bytes: Vec<u8>) -> Self {
-        // C programs would truncate the text at the first NUL byte.
+        // Store text that contains a NUL byte as binary, because C programs would truncate it at
+        // the NUL.
         match String::from_utf8(bytes) {
             Ok(text) if !text.contains('\0') => TextOrBytes::Text(text),
             Ok(text) => TextOrBytes::Bytes(text.into_bytes()),
@@ -142,7 +143,12 @@ impl BackupItem {
 
     /// Inserts the item with a statement that has one parameter for each of
     /// [`ITEM_COLUMNS`](crate::file::ITEM_COLUMNS).
-    pub fn insert(&self, insert: &mut Statement<'_>, backup: i64, id: i64) -> rusqlite::Result<()> {
+    pub fn insert(
+        &self,
+        insert: &mut Statement<'_>,
+        run_number: i64,
+        id: i64,
+    ) -> rusqlite::Result<()> {
         let (sort_key, value) = (self.sort_key.as_ref(), self.value.as_ref());
         insert
             .execute((
@@ -158,7 +164,7 @@ impl BackupItem {
                 self.partition_key.bytes(),
                 sort_key.and_then(TextOrBytes::bytes),
                 value.and_then(TextOrBytes::bytes),
-                backup,
+                run_number,
                 id,
             ))
             .map(drop)
@@ -208,7 +214,8 @@ pub fn item_name(table: &str, key: &ItemKey) -> String {
     format!("{table}/{partition_key}{}", sort_key.unwrap_or_default())
 }
 
-/// Returns the dot for an item stored without siblings. A restore assigns a new dot.
+/// Returns a placeholder dot (unique write id) for an item that was backed up without its sibling
+/// set. A restore assigns a new dot.
 fn placeholder_dot() -> Dot {
     let actor = Actor { node: NodeId::from_name("a backup"), epoch: Epoch(0) };
     Dot { actor, counter: 1 }

@@ -15,7 +15,6 @@
 //! Guarantees: the file always holds a complete backup, even if a run is interrupted. Corrupt items
 //! are reported and never restored silently. Memory use is bounded by a few thousand items.
 
-// Short aliases for workspace crates.
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -145,7 +144,8 @@ impl BackupError {
     fn sqlite(path: &Path, source: rusqlite::Error) -> Self {
         let extended = source.sqlite_error().map(|error| error.extended_code);
         match source.sqlite_error_code() {
-            // A concurrent run finished and renamed or deleted the file while this run had it open.
+            // Report the backup as busy: a concurrent backup run renamed or deleted the file while
+            // this run had it open.
             _ if extended == Some(rusqlite::ffi::SQLITE_READONLY_DBMOVED) => {
                 BackupError::Busy(path.to_owned())
             }

@@ -65,16 +65,17 @@ pub enum RestoreAction {
 /// Restores the items that the plan selects and returns the outcome for each.
 pub fn restore_items(
     plan: &LiveRestorePlan,
-    sources: &[ClusterClient],
+    cluster_clients: &[ClusterClient],
     on_progress: ProgressCallback<'_>,
 ) -> Result<Vec<ItemRestoreResult>, BackupError> {
-    let source = &sources[0];
-    let clock = check_endpoints(sources, &source.cluster()?.id, CLUSTER_CHECK_TIMEOUT)?;
+    let cluster_client = &cluster_clients[0];
+    let clock =
+        check_endpoints(cluster_clients, &cluster_client.cluster()?.id, CLUSTER_CHECK_TIMEOUT)?;
     clock.warn_if_skewed();
     let expiry_policy = ExpiryPolicy { clock, never_expires: plan.never_expires };
     let file = BackupFile::open(&plan.file, false)?;
-    let (items, corrupt) = select_items(plan, &file)?;
-    let tables = source.tables()?;
+    let (items, corrupt_items) = select_items(plan, &file)?;
+    let tables = cluster_client.tables()?;
     let target_table = tables.iter().find(|table| table.name == plan.target_table);
     let target_table = target_table
         .ok_or_else(|| BackupError::NoSuchTable(plan.target_table.clone(), "in the cluster"))?;
@@ -84,8 +85,8 @@ pub fn restore_items(
             plan.target_table
         )));
     }
-    let module = source.module_of(target_table)?.filter(|module| module.is_data_type);
-    let view = |module| {
+    let module = cluster_client.module_of(target_table)?.filter(|module| module.is_data_type);
+    let resolver = |module| {
         let definition = target_table.definition.clone();
         ValueResolver::new(
             &target_table.name,
@@ -94,12 +95,14 @@ pub fn restore_items(
             &mut ModuleCache::default(),
         )
     };
-    let data_type = module.map(view).transpose()?;
-    let mut results = corrupt;
+    let data_type = module.map(resolver).transpose()?;
+    let mut results = corrupt_items;
     for item in &items {
         let action = match &data_type {
-            Some(view) => restore_with_operations(plan, source, expiry_policy, item, view)?,
-            None => restore_values(plan, source, expiry_policy, item)?,
+            Some(resolver) => {
+                restore_with_operations(plan, cluster_client, expiry_policy, item, resolver)?
+            }
+            None => restore_values(plan, cluster_client, expiry_policy, item)?,
         };
         results.push(ItemRestoreResult { name: item.name(), action });
         on_progress(&crate::Progress {
@@ -117,34 +120,33 @@ fn select_items(
     plan: &LiveRestorePlan,
     file: &BackupFile<'_>,
 ) -> Result<(Vec<BackupItem>, Vec<ItemRestoreResult>), BackupError> {
-    let (backup, _) = backup_at(file, plan.at_us)?;
+    let (run_number, _) = backup_at(file, plan.at_us)?;
     let mut items = Vec::new();
-    let mut corrupt = Vec::new();
+    let mut corrupt_items = Vec::new();
     for row in read_partition_key(file, &plan.table, &plan.partition_key)? {
         match row {
-            CheckedRow::Corrupt { name, reason, .. } => {
-                corrupt.push(ItemRestoreResult { name, action: RestoreAction::Corrupt(reason) })
-            }
-            CheckedRow::Intact(stored) => {
-                let sort_key = stored.item.sort_key.as_ref().map(TextOrBytes::as_bytes);
+            CheckedRow::Corrupt { name, reason, .. } => corrupt_items
+                .push(ItemRestoreResult { name, action: RestoreAction::Corrupt(reason) }),
+            CheckedRow::Intact(stored_item) => {
+                let sort_key = stored_item.item.sort_key.as_ref().map(TextOrBytes::as_bytes);
                 let is_wanted = plan.sort_key.is_none() || plan.sort_key.as_deref() == sort_key;
-                if stored.existed_in_run(backup) && is_wanted {
-                    items.push(stored.item);
+                if stored_item.existed_in_run(run_number) && is_wanted {
+                    items.push(stored_item.item);
                 }
             }
         }
     }
-    if let (Some(first), false) = (corrupt.first(), plan.skip_corrupt) {
+    if let (Some(first), false) = (corrupt_items.first(), plan.skip_corrupt) {
         return Err(BackupError::Corrupt(format!(
             "nothing was written, because {} is damaged in the file; --skip-damaged skips it",
             first.name
         )));
     }
-    if items.is_empty() && corrupt.is_empty() {
+    if items.is_empty() && corrupt_items.is_empty() {
         let escaped_key = plan.partition_key.escape_ascii();
         return Err(BackupError::NoSuchItem(format!("{}/{escaped_key}", plan.table)));
     }
-    Ok((items, corrupt))
+    Ok((items, corrupt_items))
 }
 
 fn client_key(item: &BackupItem) -> Key {
@@ -157,17 +159,17 @@ fn client_key(item: &BackupItem) -> Key {
 
 fn fetch_current_item(
     plan: &LiveRestorePlan,
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     item: &BackupItem,
 ) -> Result<LiveItem, BackupError> {
-    let table = source.client().table(&plan.target_table);
-    Ok(source.block_on(table.get(client_key(item)).into_future())?)
+    let table = cluster_client.client().table(&plan.target_table);
+    Ok(cluster_client.block_on(table.get(client_key(item)).into_future())?)
 }
 
 /// Overwrites the current item with the backed-up values, unless they are equal or expired.
 fn restore_values(
     plan: &LiveRestorePlan,
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     expiry_policy: ExpiryPolicy,
     item: &BackupItem,
 ) -> Result<RestoreAction, BackupError> {
@@ -199,25 +201,25 @@ fn restore_values(
     if values.is_empty() {
         return Ok(RestoreAction::Expired);
     }
-    let current = fetch_current_item(plan, source, item)?;
+    let current_item = fetch_current_item(plan, cluster_client, item)?;
     if let (ItemContent::Value(current_value), [(value, content_type, expiry)]) =
-        (&current.found, &values[..])
+        (&current_item.found, &values[..])
         && current_value.bytes == **value
         && current_value.content_type == **content_type
-        && expiry.matches(&current)
+        && expiry.matches(&current_item)
     {
         return Ok(RestoreAction::Unchanged);
     }
     if plan.dry_run {
         return Ok(RestoreAction::Written(values.len()));
     }
-    let table = source.client().table(&plan.target_table);
+    let table = cluster_client.client().table(&plan.target_table);
     for (index, (value, content_type, expiry)) in values.iter().enumerate() {
-        source.write(|| {
+        cluster_client.write(|| {
             let call = table.put(client_key(item), value.to_vec());
             let call = call.content_type(content_type).expires(expiry.as_parameter());
             match index {
-                0 => call.context(current.context()),
+                0 => call.context(current_item.context()),
                 _ => call,
             }
         })?;
@@ -228,10 +230,10 @@ fn restore_values(
 /// Applies the operations that return a CRDT item to its backed-up value.
 fn restore_with_operations(
     plan: &LiveRestorePlan,
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     expiry_policy: ExpiryPolicy,
     item: &BackupItem,
-    view: &ValueResolver,
+    resolver: &ValueResolver,
 ) -> Result<RestoreAction, BackupError> {
     let Some(expiry) = expiry_policy.resolve(item.expires.as_deref()) else {
         return Ok(RestoreAction::Expired);
@@ -239,14 +241,14 @@ fn restore_with_operations(
     let parse_json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap_or_default();
     let backup_value =
         item.value.as_ref().map_or(Value::Null, |value| parse_json(value.as_bytes()));
-    let current = fetch_current_item(plan, source, item)?;
-    let current_value = match &current.found {
+    let current_item = fetch_current_item(plan, cluster_client, item)?;
+    let current_value = match &current_item.found {
         ItemContent::Value(value) => parse_json(&value.bytes),
         _ => Value::Null,
     };
-    let force_write = current.found == ItemContent::Absent || !expiry.matches(&current);
+    let force_write = current_item.found == ItemContent::Absent || !expiry.matches(&current_item);
     let strategy = RestoreStrategy::detect(&backup_value, |operations| {
-        view.value_after(&item.key(), operations)
+        resolver.value_after(&item.key(), operations)
     });
     let operations = strategy
         .and_then(|strategy| strategy.operations(&backup_value, &current_value, force_write));
@@ -262,10 +264,10 @@ fn restore_with_operations(
     if operations.is_empty() {
         return Ok(RestoreAction::Unchanged);
     }
-    let table = source.client().table(&plan.target_table);
+    let table = cluster_client.client().table(&plan.target_table);
     for operation in operations.iter().filter(|_| !plan.dry_run) {
         let operation = operation.to_string();
-        source.write(|| {
+        cluster_client.write(|| {
             let call = table.operate(client_key(item), operation.clone());
             call.expires(expiry.as_parameter())
         })?;
@@ -291,9 +293,9 @@ impl ExpiryPolicy {
     fn resolve(self, expires: Option<&str>) -> Option<RestoredExpiry<'_>> {
         let expires = expires.filter(|_| !self.never_expires);
         let expires_at_us = expires.and_then(parse_time_us);
-        let has_passed =
+        let has_expired =
             expires_at_us.is_some_and(|expires_at_us| expires_at_us <= self.clock.now_us());
-        (!has_passed).then_some(RestoredExpiry(expires))
+        (!has_expired).then_some(RestoredExpiry(expires))
     }
 }
 
@@ -304,8 +306,8 @@ impl RestoredExpiry<'_> {
     }
 
     /// Returns true if the current item has the same expiry time.
-    fn matches(&self, current: &LiveItem) -> bool {
+    fn matches(&self, current_item: &LiveItem) -> bool {
         let parse = |text: Option<&str>| text.and_then(parse_time_us);
-        parse(self.0) == parse(current.expires.as_deref())
+        parse(self.0) == parse(current_item.expires.as_deref())
     }
 }

@@ -40,7 +40,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 struct ByteSemaphore {
     max_bytes: usize,
     used_bytes: Mutex<usize>,
-    released: Condvar,
+    capacity_released: Condvar,
 }
 
 impl ByteSemaphore {
@@ -49,7 +49,7 @@ impl ByteSemaphore {
         ByteSemaphore {
             max_bytes: senders * MAX_BATCH_BYTES,
             used_bytes: Mutex::default(),
-            released: Condvar::new(),
+            capacity_released: Condvar::new(),
         }
     }
 
@@ -57,13 +57,13 @@ impl ByteSemaphore {
     fn acquire(&self, bytes: usize) {
         let is_full =
             |used_bytes: &mut usize| *used_bytes > 0 && *used_bytes + bytes > self.max_bytes;
-        let used_bytes = self.released.wait_while(lock(&self.used_bytes), is_full);
+        let used_bytes = self.capacity_released.wait_while(lock(&self.used_bytes), is_full);
         *used_bytes.unwrap_or_else(PoisonError::into_inner) += bytes;
     }
 
     fn release(&self, bytes: usize) {
         *lock(&self.used_bytes) -= bytes;
-        self.released.notify_all();
+        self.capacity_released.notify_all();
     }
 }
 
@@ -103,7 +103,7 @@ struct BatchSender<'a> {
 impl BatchSender<'_> {
     /// Sends batches until the channel closes. After an error, keeps draining the channel so that
     /// the producer does not block.
-    fn run_worker(&self, source: &ClusterClient) -> Result<(), BackupError> {
+    fn run_worker(&self, cluster_client: &ClusterClient) -> Result<(), BackupError> {
         let mut result = Ok(());
         loop {
             let next = lock(&self.batches).recv();
@@ -112,7 +112,7 @@ impl BatchSender<'_> {
             };
             let bytes = body.len();
             if !self.aborted.load(Ordering::Relaxed) {
-                let send_result = self.send(source, &Bytes::from(body), 0, &end_offsets);
+                let send_result = self.send(cluster_client, &Bytes::from(body), 0, &end_offsets);
                 if send_result.is_err() {
                     self.aborted.store(true, Ordering::Relaxed);
                     result = send_result;
@@ -126,21 +126,21 @@ impl BatchSender<'_> {
     /// rejects an item, bisects the range to isolate it.
     fn send(
         &self,
-        source: &ClusterClient,
+        cluster_client: &ClusterClient,
         batch: &Bytes,
         start: usize,
         end_offsets: &[usize],
     ) -> Result<(), BackupError> {
         let end = end_offsets.last().copied().unwrap_or(start);
         let body = batch.slice(start..end);
-        match source.restore_items(self.table, self.w, body.clone()) {
+        match cluster_client.restore_items(self.table, self.w, body.clone()) {
             Err(BackupError::Rejected { problem, operation }) if is_item_error(&problem) => {
                 if end_offsets.len() == 1 {
                     return self.record_rejection(&body, operation, problem);
                 }
                 let (first_half, second_half) = end_offsets.split_at(end_offsets.len() / 2);
-                self.send(source, batch, start, first_half)?;
-                self.send(source, batch, first_half[first_half.len() - 1], second_half)
+                self.send(cluster_client, batch, start, first_half)?;
+                self.send(cluster_client, batch, first_half[first_half.len() - 1], second_half)
             }
             result => result,
         }
@@ -178,7 +178,7 @@ pub struct TableLoader<'a> {
     pub file: &'a BackupFile<'a>,
     pub cluster: &'a ClusterInfo,
     pub clock: ClusterClock,
-    pub sources: &'a [ClusterClient],
+    pub cluster_clients: &'a [ClusterClient],
 }
 
 /// Summary of the items sent to one table.
@@ -197,7 +197,8 @@ impl TableLoader<'_> {
         on_progress: ProgressCallback<'_>,
     ) -> Result<TableRestoreReport, BackupError> {
         let n = parse_definition(&target.table_backup.settings())?.n;
-        // Hashes of the keys that an interrupted restore has already written, at 8 bytes per item.
+        // Collect 8-byte hashes of the item keys that an interrupted restore has already written,
+        // so that those items are not sent again.
         let mut existing_keys = HashSet::new();
         if target.resumed {
             self.for_each_key(target, n, &mut |key| {
@@ -209,14 +210,15 @@ impl TableLoader<'_> {
             table: &target.target_name,
             w: majority(n, self.cluster),
             batches: Mutex::new(batches),
-            semaphore: ByteSemaphore::new(self.sources.len()),
+            semaphore: ByteSemaphore::new(self.cluster_clients.len()),
             aborted: AtomicBool::new(false),
             rejected_items: Mutex::default(),
         };
         let LoadSummary { mut report, expiry_times } = std::thread::scope(|scope| {
             let batch_sender = &batch_sender;
-            let spawn_worker = |source| scope.spawn(move || batch_sender.run_worker(source));
-            let senders: Vec<_> = self.sources.iter().map(spawn_worker).collect();
+            let spawn_worker =
+                |cluster_client| scope.spawn(move || batch_sender.run_worker(cluster_client));
+            let senders: Vec<_> = self.cluster_clients.iter().map(spawn_worker).collect();
             let summary =
                 self.queue_batches(target, &existing_keys, batch_sender, queue, on_progress);
             for sender in senders {
@@ -233,8 +235,9 @@ impl TableLoader<'_> {
         let mut item_count = 0;
         self.for_each_key(target, n, &mut |_| item_count += 1)?;
         let now_us = self.clock.now_us();
-        let expired = expiry_times.iter().take_while(|(expires_at_us, _)| *expires_at_us <= now_us);
-        if item_count + (expired.count() as u64) < report.items {
+        let expired_items =
+            expiry_times.iter().take_while(|(expires_at_us, _)| *expires_at_us <= now_us);
+        if item_count + (expired_items.count() as u64) < report.items {
             return Err(BackupError::Unsupported(format!(
                 "the table {} has {item_count} items and should have {}; it stays closed; rerun \
                  the command to resume",
@@ -255,7 +258,7 @@ impl TableLoader<'_> {
         let mut cursor = None;
         loop {
             let (records, next_cursor, _) =
-                self.sources[0].scan_page(&request, cursor.as_deref())?;
+                self.cluster_clients[0].scan_page(&request, cursor.as_deref())?;
             for record in &records {
                 if let BackupRecord::ItemHash(key, _) = record {
                     visit(key);
@@ -360,16 +363,16 @@ mod tests {
         let semaphore = ByteSemaphore::new(1);
         semaphore.acquire(1);
         std::thread::scope(|scope| {
-            let (sender, acquired) = channel();
+            let (sender, acquired_rx) = channel();
             let semaphore = &semaphore;
             scope.spawn(move || {
                 semaphore.acquire(2 * MAX_BATCH_BYTES);
                 sender.send(()).expect("receiver is alive");
             });
-            let early_result = acquired.recv_timeout(Duration::from_millis(20));
+            let early_result = acquired_rx.recv_timeout(Duration::from_millis(20));
             assert!(early_result.is_err(), "must block while another batch is pending");
             semaphore.release(1);
-            acquired.recv().expect("acquire succeeds");
+            acquired_rx.recv().expect("acquire succeeds");
         });
         semaphore.release(2 * MAX_BATCH_BYTES);
         semaphore.acquire(MAX_BATCH_BYTES);

@@ -18,7 +18,7 @@ pub struct RestoreStrategy {
 }
 
 static STRATEGIES: [RestoreStrategy; 4] = [
-    // Shopping cart with quantities (`or-cart`).
+    // Restore strategy for a shopping cart with quantities (`or-cart`).
     RestoreStrategy {
         diff: |target, current| {
             let set = |(name, quantity)| json!({"set": name, "quantity": quantity});
@@ -26,7 +26,7 @@ static STRATEGIES: [RestoreStrategy; 4] = [
         },
         no_op: |current| json!({"remove": unused_name(current)}),
     },
-    // Map (`lww-map`).
+    // Restore strategy for a last-write-wins map (`lww-map`).
     RestoreStrategy {
         diff: |target, current| {
             let fields = differing_entries(target, current)?;
@@ -36,7 +36,7 @@ static STRATEGIES: [RestoreStrategy; 4] = [
         },
         no_op: |current| json!({"unset": [unused_name(current)]}),
     },
-    // Counter (`pn-counter`).
+    // Restore strategy for a counter (`pn-counter`).
     RestoreStrategy {
         diff: |target, current| {
             let missing = target.as_i64()?.checked_sub(current.as_i64().unwrap_or_default())?;
@@ -45,7 +45,7 @@ static STRATEGIES: [RestoreStrategy; 4] = [
         },
         no_op: |_| json!({"add": 0}),
     },
-    // Set (`or-set`).
+    // Restore strategy for an observed-remove set (`or-set`).
     RestoreStrategy {
         diff: |target, current| {
             let current_elements = current.as_array().map_or(&[][..], Vec::as_slice);
@@ -63,8 +63,8 @@ static STRATEGIES: [RestoreStrategy; 4] = [
 /// `target` is not an object.
 fn differing_entries(target: &Value, current: &Value) -> Option<Map<String, Value>> {
     let target_entries = target.as_object()?.iter();
-    let differing = target_entries.filter(|(name, value)| current.get(name) != Some(value));
-    Some(differing.map(|(name, value)| (name.clone(), value.clone())).collect())
+    let changed_entries = target_entries.filter(|(name, value)| current.get(name) != Some(value));
+    Some(changed_entries.map(|(name, value)| (name.clone(), value.clone())).collect())
 }
 
 /// Returns a key that is not in the JSON object.
@@ -134,10 +134,10 @@ mod tests {
             is_data_type: true,
         };
         let mut module_cache = ModuleCache::default();
-        let view =
+        let resolver =
             ValueResolver::new("t", TableDefinition::default(), Some(&module), &mut module_cache);
-        let view = view.expect("a view");
-        move |operations| view.value_after(&ItemKey::new(TableId(0), b"k", None), operations)
+        let resolver = resolver.expect("a view");
+        move |operations| resolver.value_after(&ItemKey::new(TableId(0), b"k", None), operations)
     }
 
     #[test]

@@ -45,8 +45,8 @@ impl ModuleCache {
         &mut self,
         module: &ReconcilerModule,
     ) -> Result<(Arc<DryRunSandbox>, ModuleInfo), BackupError> {
-        if let Some(compiled) = self.0.get(&module.digest) {
-            return Ok(compiled.clone());
+        if let Some(compiled_module) = self.0.get(&module.digest) {
+            return Ok(compiled_module.clone());
         }
         let compile = || -> Result<_, DryRunError> {
             let mut sandbox = DryRunSandbox::new(SandboxLimits::default())?;
@@ -54,10 +54,10 @@ impl ModuleCache {
             let built_in = module.built_in;
             Ok((Arc::new(sandbox), ModuleInfo { built_in, ..info }))
         };
-        let compiled = compile()
+        let compiled_module = compile()
             .map_err(|source| BackupError::Module { digest: module.digest.clone(), source })?;
-        self.0.insert(module.digest.clone(), compiled.clone());
-        Ok(compiled)
+        self.0.insert(module.digest.clone(), compiled_module.clone());
+        Ok(compiled_module)
     }
 }
 
@@ -75,8 +75,9 @@ impl ValueResolver {
         module: Option<&ReconcilerModule>,
         module_cache: &mut ModuleCache,
     ) -> Result<Self, BackupError> {
-        let prepared = module.map(|module| module_cache.get_or_compile(module)).transpose()?;
-        let (sandbox, module) = prepared.unzip();
+        let prepared_module =
+            module.map(|module| module_cache.get_or_compile(module)).transpose()?;
+        let (sandbox, module) = prepared_module.unzip();
         Ok(ValueResolver {
             table: Table {
                 id: TableId(0),
@@ -190,7 +191,8 @@ impl ValueResolver {
         let Some((_, version)) = versions.next().filter(|_| set.len() == 1) else {
             return false;
         };
-        // The columns hold neither CRDT state nor the item version of a strict table.
+        // Always store the sibling set for data type tables and strict tables: the plain columns
+        // hold neither CRDT state nor a strict item's version.
         let needs_raw_state = self.table.is_data_type() || self.table.definition.is_strict();
         !needs_raw_state && version.written_at_us == set.newest_us()
     }

@@ -74,7 +74,8 @@ pub struct TableRestoreReport {
     /// The original and the reduced replication factor, if the cluster is too small for the
     /// original.
     pub reduced_replication: Option<(u32, u32)>,
-    /// Items that the cluster rejected, with the reasons. The table was opened without them.
+    /// Items that the cluster rejected, with the reasons. The restored table was opened to clients
+    /// without these items.
     pub rejected_items: Vec<(String, String)>,
 }
 
@@ -128,15 +129,15 @@ pub struct RestoreTarget {
 /// Restores the tables and access keys that the plan selects.
 pub fn restore(
     plan: &RestorePlan,
-    sources: &[ClusterClient],
+    cluster_clients: &[ClusterClient],
     on_progress: ProgressCallback<'_>,
 ) -> Result<RestoreReport, BackupError> {
     let file = BackupFile::open(&plan.file, false)?;
     file.use_scan_cache()?;
     if plan.only_keys {
-        return restore_keys(plan, sources, &file, backup_at(&file, plan.at_us)?.1);
+        return restore_keys(plan, cluster_clients, &file, backup_at(&file, plan.at_us)?.1);
     }
-    let (backup, finished_at, mut tables) = select_tables(&file, plan)?;
+    let (run_number, finished_at, mut tables) = select_tables(&file, plan)?;
     let dropped_tables =
         tables.extract_if(.., |(_, table_backup)| plan.table.is_none() && table_backup.is_dropped);
     let dropped_tables = dropped_tables.map(|(name, _)| name).collect();
@@ -151,30 +152,33 @@ pub fn restore(
     }
     check_manifest(&file, plan)?;
     check_modules(&file, &tables)?;
-    let source = &sources[0];
-    let cluster = source.cluster()?;
-    let clock = check_endpoints(sources, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
+    let cluster_client = &cluster_clients[0];
+    let cluster = cluster_client.cluster()?;
+    let clock = check_endpoints(cluster_clients, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
     clock.warn_if_skewed();
-    let existing = source.tables()?;
-    // The run id depends only on the selected backup run, because the file may gain newer runs
-    // before an interrupted restore resumes.
+    let existing = cluster_client.tables()?;
+    // Derive the restore's run id from the selected backup run, not the latest one: the file may
+    // gain newer backup runs before an interrupted restore resumes.
     let scope = if plan.table.is_none() { "all" } else { "one" };
     let restore_point_us =
         tables.iter().filter_map(|(_, table_backup)| table_backup.restore_point_us).max();
     let time_suffix = restore_point_us.map_or(String::new(), |at_us| format!("@{at_us}"));
-    let run_id_prefix =
-        format!("{:032x}/{backup}/{scope}{time_suffix}/", checksum_after_run(&file, backup)?);
+    let run_id_prefix = format!(
+        "{:032x}/{run_number}/{scope}{time_suffix}/",
+        checksum_after_run(&file, run_number)?
+    );
     let restore = RestorePlanner {
         plan,
-        source,
+        cluster_client,
         cluster: &cluster,
-        // All tables are created before the first is opened. So if one is still closed by this
-        // restore, the non-empty tables were loaded by an earlier attempt.
+        // This is a resumed restore if some table still carries its run id. A restore creates all
+        // tables before it opens the first, so any non-empty tables were then loaded by the earlier
+        // attempt.
         is_resuming: existing.iter().any(|existing| is_being_restored_by(existing, &run_id_prefix)),
         run_id_prefix,
     };
     let targets = restore.pending_targets(&existing, tables)?;
-    let loader = TableLoader { plan, file: &file, cluster: &cluster, clock, sources };
+    let loader = TableLoader { plan, file: &file, cluster: &cluster, clock, cluster_clients };
     if plan.dry_run {
         for target in &targets {
             report.tables.push(dry_run_table(&loader, target)?);
@@ -183,7 +187,8 @@ pub fn restore(
     }
     restore_tables(&loader, targets, &mut report, on_progress)?;
     if plan.table.is_none()
-        && let Err(error) = access_keys::restore_access_keys(&file, source, clock, &mut report)
+        && let Err(error) =
+            access_keys::restore_access_keys(&file, cluster_client, clock, &mut report)
     {
         report.access_key_error = Some(error.to_string());
     }
@@ -193,14 +198,15 @@ pub fn restore(
 /// Restores only the access keys.
 fn restore_keys(
     plan: &RestorePlan,
-    sources: &[ClusterClient],
+    cluster_clients: &[ClusterClient],
     file: &BackupFile<'_>,
     finished_at: String,
 ) -> Result<RestoreReport, BackupError> {
     let mut report = RestoreReport { finished_at, ..RestoreReport::default() };
     check_manifest(file, plan)?;
-    let clock = check_endpoints(sources, &sources[0].cluster()?.id, CLUSTER_CHECK_TIMEOUT)?;
-    access_keys::restore_access_keys(file, &sources[0], clock, &mut report)?;
+    let clock =
+        check_endpoints(cluster_clients, &cluster_clients[0].cluster()?.id, CLUSTER_CHECK_TIMEOUT)?;
+    access_keys::restore_access_keys(file, &cluster_clients[0], clock, &mut report)?;
     Ok(report)
 }
 
@@ -230,15 +236,16 @@ fn restore_tables(
     report: &mut RestoreReport,
     on_progress: ProgressCallback<'_>,
 ) -> Result<(), BackupError> {
-    let mut created = Vec::new();
+    let mut created_targets = Vec::new();
     for target in targets {
         let outcome = report.try_step(loader, &target, false, || target.create_table(loader))?;
-        created.extend(outcome.map(|()| target));
+        created_targets.extend(outcome.map(|()| target));
     }
-    for target in &created {
+    for target in &created_targets {
         let table_report = report.try_step(loader, target, true, || {
             let table_report = loader.load_table(target, on_progress)?;
-            loader.sources[0].patch_table(&target.target_name, &json!({"restoring": null}))?;
+            loader.cluster_clients[0]
+                .patch_table(&target.target_name, &json!({"restoring": null}))?;
             Ok(table_report)
         })?;
         report.tables.extend(table_report);
@@ -257,9 +264,9 @@ impl RestoreReport {
         step: impl FnOnce() -> Result<T, BackupError>,
     ) -> Result<Option<T>, BackupError> {
         let name = target.target_name.clone();
-        if let Some(outage) = self.failed_tables.iter().find(|failed| failed.is_unreachable) {
-            let failed = TableRestoreFailure { name, is_closed, ..outage.clone() };
-            self.failed_tables.push(failed);
+        if let Some(outage) = self.failed_tables.iter().find(|failure| failure.is_unreachable) {
+            let failure = TableRestoreFailure { name, is_closed, ..outage.clone() };
+            self.failed_tables.push(failure);
             return Ok(None);
         }
         match step() {
@@ -285,9 +292,9 @@ impl RestoreTarget {
         if self.resumed {
             return Ok(());
         }
-        let source = &loader.sources[0];
+        let cluster_client = &loader.cluster_clients[0];
         if let Some(existing) = &self.table_to_replace {
-            drop_empty_table(source, loader.cluster, existing)?;
+            drop_empty_table(cluster_client, loader.cluster, existing)?;
         }
         let spec = TableSpec {
             name: &self.target_name,
@@ -295,7 +302,7 @@ impl RestoreTarget {
             run_id: &self.run_id,
             is_single_table_restore: loader.plan.table.is_some(),
         };
-        table_setup::create_table(loader.file, source, loader.cluster, &spec)
+        table_setup::create_table(loader.file, cluster_client, loader.cluster, &spec)
     }
 
     /// Returns the table's initial report, with zero item counts.
@@ -363,18 +370,19 @@ pub fn backup_at(file: &BackupFile<'_>, at_us: Option<u64>) -> Result<(i64, Stri
         let mut backups = file.connection.prepare(sql)?;
         backups.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
     };
-    let backups = file.with_path(backups())?;
-    let oldest = backups.last().cloned();
-    let oldest = oldest.ok_or_else(|| BackupError::NoCompleteBackup(file.path.to_owned()))?;
+    let backups = file.with_path_context(backups())?;
+    let oldest_run = backups.last().cloned();
+    let oldest_run =
+        oldest_run.ok_or_else(|| BackupError::NoCompleteBackup(file.path.to_owned()))?;
     let finished_in_time = |(_, finished_at): &(i64, String)| {
         at_us.is_none_or(|at_us| {
-            parse_time_us(finished_at).is_some_and(|finished| finished <= at_us)
+            parse_time_us(finished_at).is_some_and(|finished_us| finished_us <= at_us)
         })
     };
     backups.into_iter().find(finished_in_time).ok_or_else(|| {
         BackupError::Unsupported(format!(
             "the file has no backup at that time; its oldest was finished at {}",
-            oldest.1
+            oldest_run.1
         ))
     })
 }
@@ -391,7 +399,7 @@ fn select_tables(
     let is_wanted = |name: &String| plan.table.as_ref().is_none_or(|(table, _)| table == name);
     let mut restore_points = history::restore_points(file, plan.at_us)?;
     restore_points.retain(|name, _| is_wanted(name));
-    let (mut tables, (backup, finished_at)) = match backup_at(file, plan.at_us) {
+    let (mut tables, (run_number, finished_at)) = match backup_at(file, plan.at_us) {
         Ok(run) => (verify::tables_as_of(file, run.0)?, run),
         // A table's history can reach back before the first backup run, so a point-in-time restore
         // may still be possible.
@@ -416,7 +424,7 @@ fn select_tables(
     tables.sort_by(|(one, _), (other, _)| one.cmp(other));
     match (&plan.table, tables.is_empty()) {
         (Some((table, _)), true) => Err(BackupError::NoSuchTable(table.clone(), "in the file")),
-        _ => Ok((backup, finished_at, tables)),
+        _ => Ok((run_number, finished_at, tables)),
     }
 }
 
@@ -427,8 +435,8 @@ fn find_corrupt_items(
     on_progress: ProgressCallback<'_>,
 ) -> Result<Vec<(String, String)>, BackupError> {
     let runs: BTreeMap<&str, i64> =
-        tables.iter().map(|(name, table_backup)| (&**name, table_backup.backup)).collect();
-    let oldest = runs.values().copied().min().unwrap_or_default();
+        tables.iter().map(|(name, table_backup)| (&**name, table_backup.run_number)).collect();
+    let oldest_run = runs.values().copied().min().unwrap_or_default();
     let mut corrupt_items = Vec::new();
     let mut validator = RestoreValidator::new(tables);
     let mut progress = Progress { stage: "checking the file".to_owned(), ..Progress::default() };
@@ -439,15 +447,18 @@ fn find_corrupt_items(
         }
         match row {
             CheckedRow::Corrupt { superseded_by_run, .. }
-                if superseded_by_run.is_some_and(|until| until <= oldest) => {}
+                if superseded_by_run.is_some_and(|until| until <= oldest_run) => {}
             CheckedRow::Corrupt { name, reason, .. } if validator.may_contain(&name) => {
                 corrupt_items.push((name, reason))
             }
-            CheckedRow::Intact(stored)
-                if runs.get(&*stored.item.table).is_some_and(|run| stored.existed_in_run(*run)) =>
+            CheckedRow::Intact(stored_item)
+                if runs
+                    .get(&*stored_item.item.table)
+                    .is_some_and(|run| stored_item.existed_in_run(*run)) =>
             {
-                let reason = validator.check(&stored.item);
-                corrupt_items.extend(reason.map(|reason| (stored.item.name(), reason.to_owned())));
+                let reason = validator.check(&stored_item.item);
+                corrupt_items
+                    .extend(reason.map(|reason| (stored_item.item.name(), reason.to_owned())));
             }
             _ => {}
         }
@@ -460,7 +471,7 @@ fn find_corrupt_items(
 }
 
 fn corruption_error(corrupt_items: &[(String, String)]) -> BackupError {
-    let listed: Vec<String> = corrupt_items
+    let listed_items: Vec<String> = corrupt_items
         .iter()
         .take(MAX_LISTED_CORRUPT_ITEMS)
         .map(|(name, reason)| format!("{name} ({reason})"))
@@ -471,7 +482,7 @@ fn corruption_error(corrupt_items: &[(String, String)]) -> BackupError {
     };
     BackupError::Corrupt(format!(
         "nothing was restored, because these are damaged: {}{more}; --skip-damaged skips them",
-        listed.join(", ")
+        listed_items.join(", ")
     ))
 }
 
@@ -484,7 +495,7 @@ fn is_being_restored_by(existing: &ExistingTable, run_id_prefix: &str) -> bool {
 /// Decides for each table whether to create, resume or skip it.
 struct RestorePlanner<'a> {
     plan: &'a RestorePlan,
-    source: &'a ClusterClient,
+    cluster_client: &'a ClusterClient,
     cluster: &'a ClusterInfo,
     /// Identifies the backup run, the scope (one table or all) and the restore time.
     run_id_prefix: String,
@@ -528,7 +539,8 @@ impl RestorePlanner<'_> {
                 Some(run_id) if is_being_restored_by(existing, &self.run_id_prefix) => {
                     (run_id.to_string(), true)
                 }
-                // An earlier attempt was interrupted before it dropped the empty table.
+                // Start this table over with a new run id: an earlier restore attempt was
+                // interrupted before it dropped the empty table.
                 Some(run_id) if restores_all_tables && **run_id == *PENDING_RECREATION => {
                     (new_run_id(), false)
                 }
@@ -539,7 +551,9 @@ impl RestorePlanner<'_> {
                          {target_name} --yes`"
                     )));
                 }
-                None if restores_all_tables && is_empty(self.source, self.cluster, existing)? => {
+                None if restores_all_tables
+                    && is_empty(self.cluster_client, self.cluster, existing)? =>
+                {
                     (new_run_id(), false)
                 }
                 None if restores_all_tables && self.is_resuming => return Ok(None),

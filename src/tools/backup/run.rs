@@ -90,31 +90,31 @@ const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Backs up the cluster, resuming an interrupted run if there is one.
 pub fn run(
     plan: &BackupPlan,
-    sources: &[ClusterClient],
+    cluster_clients: &[ClusterClient],
     on_progress: ProgressCallback<'_>,
 ) -> Result<BackupReport, BackupError> {
     let mut resumed = false;
-    let first = match run_once(plan, sources, on_progress, &mut resumed) {
+    let first_report = match run_once(plan, cluster_clients, on_progress, &mut resumed) {
         Err(error) if resumed && may_be_caused_by_stale_staging(&error) => {
             logging::print_to_stderr(&format!(
                 "kinfold: cannot resume the interrupted run ({error}); restarting the backup"
             ));
             remove_staging_file(&staging_path(&plan.file))?;
-            run_once(plan, sources, on_progress, &mut resumed)?
+            run_once(plan, cluster_clients, on_progress, &mut resumed)?
         }
-        first => first?,
+        first_report => first_report?,
     };
-    if !first.resumed {
-        return Ok(first);
+    if !first_report.resumed {
+        return Ok(first_report);
     }
     // The resumed run may have staged most of its items long ago, so run again to catch up.
-    let catch_up = run_once(plan, sources, on_progress, &mut resumed)?;
+    let catch_up_report = run_once(plan, cluster_clients, on_progress, &mut resumed)?;
     Ok(BackupReport {
-        items_read: first.items_read + catch_up.items_read,
-        items_changed: first.items_changed + catch_up.items_changed,
-        items_deleted: first.items_deleted + catch_up.items_deleted,
+        items_read: first_report.items_read + catch_up_report.items_read,
+        items_changed: first_report.items_changed + catch_up_report.items_changed,
+        items_deleted: first_report.items_deleted + catch_up_report.items_deleted,
         resumed: true,
-        ..catch_up
+        ..catch_up_report
     })
 }
 
@@ -125,8 +125,8 @@ fn may_be_caused_by_stale_staging(error: &BackupError) -> bool {
         BackupError::Rejected { problem, .. } => {
             !problem.may_pass() && !matches!(problem.status, 401 | 403)
         }
-        BackupError::Sqlite { source, .. } => {
-            source.sqlite_error_code() != Some(rusqlite::ErrorCode::DiskFull)
+        BackupError::Sqlite { source: cluster_client, .. } => {
+            cluster_client.sqlite_error_code() != Some(rusqlite::ErrorCode::DiskFull)
         }
         BackupError::NotABackup(_) => true,
         _ => false,
@@ -137,15 +137,15 @@ fn may_be_caused_by_stale_staging(error: &BackupError) -> bool {
 /// fails.
 fn run_once(
     plan: &BackupPlan,
-    sources: &[ClusterClient],
+    cluster_clients: &[ClusterClient],
     on_progress: ProgressCallback<'_>,
     resumed: &mut bool,
 ) -> Result<BackupReport, BackupError> {
-    let source = &sources[0];
-    let exists = plan.file.exists();
-    let backup_file = if exists { Some(BackupFile::open(&plan.file, false)?) } else { None };
-    let cluster = source.cluster()?;
-    let clock = check_endpoints(sources, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
+    let cluster_client = &cluster_clients[0];
+    let backup_exists = plan.file.exists();
+    let backup_file = if backup_exists { Some(BackupFile::open(&plan.file, false)?) } else { None };
+    let cluster = cluster_client.cluster()?;
+    let clock = check_endpoints(cluster_clients, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
     clock.warn_if_skewed();
     let started_us = clock.now_us();
     if let Some(backup_file) = &backup_file {
@@ -153,13 +153,14 @@ fn run_once(
     }
     let path = staging_path(&plan.file);
     let staging = BackupFile::open_staging(&path)?;
-    let cluster_tables = source.tables()?;
-    let tables = plan_table_scans(plan, source, &cluster, &cluster_tables, backup_file.as_ref())?;
+    let cluster_tables = cluster_client.tables()?;
+    let tables =
+        plan_table_scans(plan, cluster_client, &cluster, &cluster_tables, backup_file.as_ref())?;
     *resumed =
         prepare_staging(plan, &cluster, &tables, backup_file.as_ref(), &staging, started_us)?;
     if !*resumed {
-        change_feed::save_cursors(&tables, source, &cluster, &staging)?;
-        fetch_checksums(&tables, &cluster, sources, &staging)?;
+        change_feed::save_cursors(&tables, cluster_client, &cluster, &staging)?;
+        fetch_checksums(&tables, &cluster, cluster_clients, &staging)?;
     }
     let previous_checksums = match &backup_file {
         Some(backup_file) => load_checksums(backup_file)?,
@@ -172,28 +173,39 @@ fn run_once(
         &load_checksums(&staging)?,
         &staging,
     )?;
-    let items_read = run_scan_jobs(plan, &cluster, &jobs, sources, &staging, on_progress)?;
+    let items_read = run_scan_jobs(plan, &cluster, &jobs, cluster_clients, &staging, on_progress)?;
     for table in &tables {
         commit::record_table(&staging, &table.info, table.module.as_ref(), table.r)?;
     }
-    access_keys::save_access_keys(&staging, &source.access_keys()?)?;
+    access_keys::save_access_keys(&staging, &cluster_client.access_keys()?)?;
     let latest_run = backup_file.as_ref().map(commit::latest_run).transpose()?.flatten();
     drop(backup_file);
-    // Skip history in a resumed run, whose items may predate its start time. The catch-up run
-    // fetches it.
+    // Fetch the change history of strict tables, except in a resumed run, whose staged items may
+    // predate the run's start time. The follow-up run fetches the history instead.
     if !*resumed {
         let run = history::BackupRunInfo {
-            backup: latest_run.map_or(1, |(backup, _)| backup + 1),
+            run_number: latest_run.map_or(1, |(run_number, _)| run_number + 1),
             started_us,
             now_us: clock.now_us(),
         };
-        let file = exists.then(|| BackupFile::open(&plan.file, true)).transpose()?;
+        let file = backup_exists.then(|| BackupFile::open(&plan.file, true)).transpose()?;
         for table in tables.iter().filter(|table| table.info.definition.is_strict()) {
-            history::fetch_history(file.as_ref().unwrap_or(&staging), source, &table.info, run)?;
+            history::fetch_history(
+                file.as_ref().unwrap_or(&staging),
+                cluster_client,
+                &table.info,
+                run,
+            )?;
         }
     }
-    let mut report =
-        commit::commit_run(plan, &cluster, &cluster_tables, staging, exists, clock.now_us())?;
+    let mut report = commit::commit_run(
+        plan,
+        &cluster,
+        &cluster_tables,
+        staging,
+        backup_exists,
+        clock.now_us(),
+    )?;
     report.tables = tables.into_iter().map(|table| table.info.name).collect();
     report.items_read = items_read;
     report.resumed = *resumed;
@@ -221,7 +233,7 @@ fn check_same_cluster(
 /// Selects the tables to back up and decides between a full and an incremental scan for each.
 fn plan_table_scans(
     plan: &BackupPlan,
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
     cluster_tables: &[TableInfo],
     backup_file: Option<&BackupFile<'_>>,
@@ -248,32 +260,33 @@ fn plan_table_scans(
     let mut module_cache = ModuleCache::default();
     let tables = cluster_tables.iter().filter(is_wanted).filter(is_open).cloned();
     let tables = tables.map(|info| {
-        let module = source.module_of(&info)?;
-        let view = ValueResolver::new(
+        let module = cluster_client.module_of(&info)?;
+        let resolver = ValueResolver::new(
             &info.name,
             info.definition.clone(),
             module.as_ref(),
             &mut module_cache,
         )?;
-        let previous = backup_file
+        let previous_backup = backup_file
             .map(|backup_file| commit::latest_table_backup(backup_file, &info.name))
             .transpose()?
             .flatten();
         let digest = module.as_ref().map(|module| module.digest.clone());
-        let same_module = previous.is_some_and(|previous| previous.module == digest);
+        let same_module =
+            previous_backup.is_some_and(|previous_backup| previous_backup.module == digest);
         let n = info.definition.n;
         let r = plan.r.unwrap_or(majority(n, cluster)).min(n);
-        let id = table_id(source, &info.name, cluster, r)?;
-        // A recreated table has a new id, so its old checksums do not apply. Strict tables have no
-        // checksums.
+        let id = table_id(cluster_client, &info.name, cluster, r)?;
+        // Use the stored checksums only if the table id still matches, because a recreated table
+        // has a new id. Strict tables have no checksums.
         let has_checksums = id.is_some_and(|id| checksummed_tables.get(&info.name) == Some(&id.0));
         let needs_full_scan = plan.full || !same_module || r < majority(n, cluster);
-        let stored = backup_file
+        let stored_cursor = backup_file
             .map(|backup_file| backup_file.metadata(&change_feed::cursor_metadata_key(&info.name)));
-        let stored = stored.transpose()?.flatten().filter(|_| !needs_full_scan);
-        let feed_changes = match stored.filter(|cursor| !cursor.is_empty()).zip(id) {
+        let stored_cursor = stored_cursor.transpose()?.flatten().filter(|_| !needs_full_scan);
+        let feed_changes = match stored_cursor.filter(|cursor| !cursor.is_empty()).zip(id) {
             Some((cursor, id)) => {
-                change_feed::changed_buckets_since(source, cluster, &info, id, cursor)?
+                change_feed::changed_buckets_since(cluster_client, cluster, &info, id, cursor)?
             }
             None => None,
         };
@@ -282,7 +295,7 @@ fn plan_table_scans(
             verify_stored: plan.full,
             info,
             module,
-            view,
+            resolver,
             r,
             id,
             feed_changes,
@@ -301,7 +314,7 @@ fn load_checksummed_tables(
 
 /// Returns the table's id, or `None` if the node returns no checksums for it.
 fn table_id(
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     table: &str,
     cluster: &ClusterInfo,
     r: u32,
@@ -313,12 +326,12 @@ fn table_id(
         hashes_only: false,
         buckets: None,
     };
-    let checksums = source.partition_checksums(&request)?;
+    let checksums = cluster_client.partition_checksums(&request)?;
     Ok(checksums.first().map(|checksums| checksums.table))
 }
 
-/// Resets the staging file for this run. Returns true instead if it holds an interrupted run with
-/// the same parameters, which is resumed.
+/// Prepares the staging file. Returns true if the file holds an interrupted run with the same
+/// parameters, which is then resumed. Otherwise resets the file and returns false.
 fn prepare_staging(
     plan: &BackupPlan,
     cluster: &ClusterInfo,
@@ -327,8 +340,8 @@ fn prepare_staging(
     staging: &BackupFile<'_>,
     started_us: u64,
 ) -> Result<bool, BackupError> {
-    let base = backup_file.map(commit::latest_run).transpose()?.flatten();
-    let base = base.map(|(backup, checksum)| (backup, checksum.to_string()));
+    let base_run = backup_file.map(commit::latest_run).transpose()?.flatten();
+    let base_run = base_run.map(|(run_number, checksum)| (run_number, checksum.to_string()));
     let tables = tables.iter().map(|table| {
         let module = table.module.as_ref().map(|module| &module.digest);
         // Include the table id, because scan cursors are invalid for a recreated table.
@@ -337,7 +350,7 @@ fn prepare_staging(
     });
     let run_fingerprint = json!({
         "cluster": cluster.id,
-        "base": base,
+        "base": base_run,
         "full": plan.full,
         "tables": tables.collect::<Vec<_>>(),
     });
@@ -352,7 +365,7 @@ fn prepare_staging(
                 backup_file
                     .connection
                     .query_row("SELECT max(id) FROM stored", [], |row| row.get(0));
-            let max_id: Option<i64> = backup_file.with_path(max_id)?;
+            let max_id: Option<i64> = backup_file.with_path_context(max_id)?;
             max_id.unwrap_or(0) + 1
         }
     };
@@ -363,12 +376,12 @@ fn prepare_staging(
          DELETE FROM progress; DELETE FROM tables; DELETE FROM modules; DELETE FROM notes;
          DELETE FROM access_keys;",
     )?;
-    let backup = base.as_ref().map_or(1, |(backup, _)| backup + 1);
+    let run_number = base_run.as_ref().map_or(1, |(run_number, _)| run_number + 1);
     for (name, value) in [
         ("run", run_fingerprint),
         ("cluster", cluster.id.clone()),
         ("partitions", cluster.partitions.to_string()),
-        ("backup", backup.to_string()),
+        ("backup", run_number.to_string()),
         ("first_id", first_id.to_string()),
         ("begun_us", started_us.to_string()),
     ] {
@@ -387,11 +400,11 @@ fn plan_scan_jobs<'t>(
     staging: &BackupFile<'_>,
 ) -> Result<Vec<ScanJob<'t>>, BackupError> {
     let mut jobs = Vec::new();
-    let changed: BTreeMap<(u32, u32), BucketSelection> = current_checksums
+    let changed_buckets: BTreeMap<(u32, u32), BucketSelection> = current_checksums
         .iter()
         .filter_map(|(partition_id, checksums)| {
-            let changed = checksums.changed_since(previous_checksums.get(partition_id)?);
-            Some((*partition_id, (checksums.width, Arc::new(changed))))
+            let changed_buckets = checksums.changed_since(previous_checksums.get(partition_id)?);
+            Some((*partition_id, (checksums.width, Arc::new(changed_buckets))))
         })
         .collect();
     for table in tables {
@@ -403,17 +416,17 @@ fn plan_scan_jobs<'t>(
             continue;
         }
         if let Some((feed_changes, _)) = &table.feed_changes {
-            for (partition, changed) in feed_changes {
+            for (partition, changed_buckets) in feed_changes {
                 let segment = (partition + 1, cluster.partitions);
-                jobs.extend(remaining_job(staging, table, segment, Some(changed.clone()))?);
+                jobs.extend(remaining_job(staging, table, segment, Some(changed_buckets.clone()))?);
             }
             continue;
         }
         for partition in 0..cluster.partitions {
-            let changed = changed.get(&(table.info.definition.n, partition));
-            if changed.is_none_or(|(_, buckets)| !buckets.is_empty()) {
+            let changed_buckets = changed_buckets.get(&(table.info.definition.n, partition));
+            if changed_buckets.is_none_or(|(_, buckets)| !buckets.is_empty()) {
                 let segment = (partition + 1, cluster.partitions);
-                jobs.extend(remaining_job(staging, table, segment, changed.cloned())?);
+                jobs.extend(remaining_job(staging, table, segment, changed_buckets.cloned())?);
             }
         }
     }
@@ -425,7 +438,7 @@ fn run_scan_jobs(
     plan: &BackupPlan,
     cluster: &ClusterInfo,
     jobs: &[ScanJob<'_>],
-    sources: &[ClusterClient],
+    cluster_clients: &[ClusterClient],
     staging: &BackupFile<'_>,
     on_progress: ProgressCallback<'_>,
 ) -> Result<u64, BackupError> {
@@ -433,11 +446,16 @@ fn run_scan_jobs(
     let (next_job, aborted) = (AtomicUsize::new(0), AtomicBool::new(false));
     let (sender, receiver) = sync_channel::<Result<PageDiff, BackupError>>(MAX_QUEUED_PAGES);
     std::thread::scope(|scope| {
-        for source in sources {
+        for cluster_client in cluster_clients {
             let (sender, next_job, aborted) = (sender.clone(), &next_job, &aborted);
             scope.spawn(move || {
-                let reader =
-                    SegmentScanner { source, cluster, backup_file, aborted, results: sender };
+                let reader = SegmentScanner {
+                    cluster_client,
+                    cluster,
+                    backup_file,
+                    aborted,
+                    results: sender,
+                };
                 reader.run_jobs(jobs, next_job);
             });
         }
@@ -467,7 +485,7 @@ fn remaining_job<'t>(
             Ok((cursor, partition.zip(key)))
         },
     );
-    let (cursor, last_key) = match staging.with_path(checkpoint.optional())? {
+    let (cursor, last_key) = match staging.with_path_context(checkpoint.optional())? {
         Some((None, _)) => return Ok(None),
         Some(progress) => progress,
         None => (None, None),
@@ -485,9 +503,9 @@ fn stage_diffs(
         let text = staging.metadata(name)?.unwrap_or_default();
         Ok(text.parse().unwrap_or(1))
     };
-    let backup = metadata_i64("backup")?;
+    let run_number = metadata_i64("backup")?;
     let max_id = staging.connection.query_row("SELECT max(id) FROM places", [], |row| row.get(0));
-    let max_id: Option<i64> = staging.with_path(max_id)?;
+    let max_id: Option<i64> = staging.with_path_context(max_id)?;
     let mut next_id = max_id.map_or(metadata_i64("first_id")?, |max_id| max_id + 1);
     let mut progress = Progress::default();
     let clock = SystemClock::new();
@@ -505,7 +523,7 @@ fn stage_diffs(
         progress.stage.clone_from(&batch.table);
         progress.items += batch.items_read;
         progress.bytes += batch.bytes;
-        staging.with_path(stage_diff(staging, &batch, backup, &mut next_id))?;
+        staging.with_path_context(stage_diff(staging, &batch, run_number, &mut next_id))?;
         let now_ms = clock.now().monotonic_ms;
         if now_ms >= last_commit_ms + CHECKPOINT_INTERVAL_MS {
             staging.execute("COMMIT; BEGIN")?;
@@ -520,7 +538,7 @@ fn stage_diffs(
 fn stage_diff(
     staging: &BackupFile<'_>,
     batch: &PageDiff,
-    backup: i64,
+    run_number: i64,
     next_id: &mut i64,
 ) -> rusqlite::Result<()> {
     let sql = format!(
@@ -535,7 +553,7 @@ fn stage_diff(
     )?;
     let mut mark_replaced = connection.prepare_cached("INSERT INTO replaced (id) VALUES (?1)")?;
     let mut yielder = CpuYielder::start();
-    for changed_item in &batch.changed {
+    for changed_item in &batch.changed_items {
         yielder.yield_if_due();
         // A changed item keeps its row id and its index entry.
         let id = match changed_item.id {
@@ -548,7 +566,7 @@ fn stage_diff(
                 *next_id - 1
             }
         };
-        changed_item.item.insert(&mut insert, backup, id)?;
+        changed_item.item.insert(&mut insert, run_number, id)?;
         let checksum = changed_item.checksum.to_le_bytes();
         insert_state.execute((
             id,
@@ -568,7 +586,7 @@ fn stage_diff(
     let mut insert_deletion = connection.prepare_cached(
         "INSERT OR REPLACE INTO gone (id, table_name, place, item_key) VALUES (?1, ?2, ?3, ?4)",
     )?;
-    for (id, position, key) in &batch.deleted {
+    for (id, position, key) in &batch.deleted_items {
         insert_deletion.execute((id, &batch.table, position, key.as_bytes()))?;
     }
     let (position, key) =

@@ -30,7 +30,7 @@ use crate::resolver::{ReconcilerModule, ValueResolver};
 pub struct TableScanPlan {
     pub info: TableInfo,
     pub module: Option<ReconcilerModule>,
-    pub view: ValueResolver,
+    pub resolver: ValueResolver,
     pub r: u32,
     /// The table's id in the cluster, if known. Needed to map keys to hash buckets.
     pub id: Option<TableId>,
@@ -93,9 +93,9 @@ pub struct PageDiff {
     pub segment: u32,
     pub cursor: Option<String>,
     pub last_key: Option<(u32, ItemKey)>,
-    pub changed: Vec<ChangedItem>,
+    pub changed_items: Vec<ChangedItem>,
     /// Row id, partition and key of the backed-up items that no longer exist in the cluster.
-    pub deleted: Vec<(i64, u32, ItemKey)>,
+    pub deleted_items: Vec<(i64, u32, ItemKey)>,
     pub items_read: u64,
     pub bytes: u64,
 }
@@ -112,7 +112,7 @@ struct IndexEntry {
 
 /// Scans table segments on one worker thread.
 pub struct SegmentScanner<'a> {
-    pub source: &'a ClusterClient,
+    pub cluster_client: &'a ClusterClient,
     pub cluster: &'a ClusterInfo,
     /// Path of the existing backup file, or `None` on the first run.
     pub backup_file: Option<&'a Path>,
@@ -155,10 +155,10 @@ impl SegmentScanner<'_> {
         };
         let (mut cursor, mut last_key) = (job.cursor.clone(), job.last_key.clone());
         loop {
-            let page = self.source.scan_page(&request, cursor.as_deref());
+            let page = self.cluster_client.scan_page(&request, cursor.as_deref());
             let (records, next_cursor, bytes) = match page {
                 Err(BackupError::Rejected { problem, .. }) if problem.code == "quorum_unmet" => {
-                    return Err(self.unavailable(&request));
+                    return Err(self.quorum_unavailable_error(&request));
                 }
                 page => page?,
             };
@@ -167,8 +167,8 @@ impl SegmentScanner<'_> {
                 segment: job.segment.0,
                 cursor: next_cursor.clone(),
                 last_key: None,
-                changed: Vec::new(),
-                deleted: Vec::new(),
+                changed_items: Vec::new(),
+                deleted_items: Vec::new(),
                 items_read: records.len() as u64,
                 bytes,
             };
@@ -238,7 +238,7 @@ impl SegmentScanner<'_> {
                  WHERE table_name = ?1 AND (place, item_key) >= (?2, ?3)
                      AND (place, item_key) < (?4, ?5) ORDER BY place, item_key",
             )?;
-            let mut stored = backup_file
+            let mut select_state = backup_file
                 .connection
                 .prepare_cached("SELECT state, checksum FROM stored WHERE id = ?1")?;
             let range = (&job.table.info.name, from, from_key, until, until_key);
@@ -254,16 +254,18 @@ impl SegmentScanner<'_> {
                     continue;
                 };
                 let id = row.get(2)?;
-                let stored_state = stored.query_row([id], |row| {
+                let stored_state = select_state.query_row([id], |row| {
                     let state_hash = row.get_ref(0)?.as_blob()?.try_into();
                     Ok((
                         state_hash.unwrap_or_default(),
                         decode_checksum(row.get_ref(1)?.as_blob()?),
                     ))
                 });
-                // A missing row gets a default state hash, so the item is rewritten.
+                // Use a default state hash if the item's `stored` row is missing, so that the item
+                // counts as changed and is backed up again.
                 let (state_hash, checksum) = stored_state.optional()?.unwrap_or_default();
-                // An unreadable row is treated as changed.
+                // When verifying, treat an unreadable or corrupt item row as changed, so that the
+                // item is backed up again.
                 let is_intact = !job.table.verify_stored
                     || items
                         .query_row([id], BackupItem::from_row)
@@ -278,18 +280,18 @@ impl SegmentScanner<'_> {
             }
             Ok(indexed)
         };
-        backup_file.with_path(query())
+        backup_file.with_path_context(query())
     }
 
     /// Probes each partition of the segment and returns an error that lists those without a read
     /// quorum.
-    fn unavailable(&self, request: &SegmentRequest<'_>) -> BackupError {
+    fn quorum_unavailable_error(&self, request: &SegmentRequest<'_>) -> BackupError {
         let (segment_number, segment_count) = request.segment;
         let partitions = self.cluster.partitions;
         let segment_end = |segment_number: u32| {
             u64::from(segment_number) * u64::from(partitions) / u64::from(segment_count)
         };
-        let source = self.source.without_retries();
+        let cluster_client = self.cluster_client.without_retries();
         let mut unavailable = Vec::new();
         for partition in segment_end(segment_number - 1)..segment_end(segment_number) {
             let partition = u32::try_from(partition).unwrap_or_default();
@@ -299,7 +301,7 @@ impl SegmentScanner<'_> {
                 buckets: None,
                 ..request.clone()
             };
-            match source.scan_page(&probe, None) {
+            match cluster_client.scan_page(&probe, None) {
                 Err(BackupError::Rejected { problem, .. }) if problem.code == "quorum_unmet" => {
                     unavailable.push(partition);
                 }
@@ -327,33 +329,34 @@ fn diff_page(
         while let Some(entry) =
             indexed.next_if(|indexed| (indexed.partition, &indexed.key) < (partition, &key))
         {
-            diff.deleted.push(to_deletion(entry));
+            diff.deleted_items.push(to_deletion(entry));
         }
-        let previous =
+        let previous_entry =
             indexed.next_if(|indexed| (indexed.partition, &indexed.key) == (partition, &key));
-        let same_state =
-            previous.as_ref().is_some_and(|previous| previous.state_hash == state_hash);
-        // A full scan also resolves unchanged states, because a new module may produce a different
-        // value.
+        let same_state = previous_entry
+            .as_ref()
+            .is_some_and(|previous_entry| previous_entry.state_hash == state_hash);
+        // Skip an item whose state hash is unchanged, except in a full scan: there, a new module
+        // may produce a different value from the same state.
         if same_state && !table.full_scan {
             continue;
         }
-        let item = table.view.backup_item(&key, state_hash, set);
+        let item = table.resolver.backup_item(&key, state_hash, set);
         let checksum = item.checksum();
-        let is_same = |previous: &IndexEntry| {
-            previous.state_hash == state_hash && previous.checksum == Some(checksum)
+        let is_same = |previous_entry: &IndexEntry| {
+            previous_entry.state_hash == state_hash && previous_entry.checksum == Some(checksum)
         };
-        if previous.as_ref().is_some_and(is_same) {
+        if previous_entry.as_ref().is_some_and(is_same) {
             continue;
         }
-        diff.changed.push(ChangedItem {
+        diff.changed_items.push(ChangedItem {
             partition,
             key,
             state_hash,
             item,
             checksum,
-            id: previous.map(|previous| previous.id),
+            id: previous_entry.map(|previous_entry| previous_entry.id),
         });
     }
-    diff.deleted.extend(indexed.map(to_deletion));
+    diff.deleted_items.extend(indexed.map(to_deletion));
 }

@@ -33,14 +33,15 @@ pub fn key_scan_request<'a>(
 
 /// Returns true if the table has no items.
 pub fn is_empty(
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
-    existing: &ExistingTable,
+    existing_table: &ExistingTable,
 ) -> Result<bool, BackupError> {
-    let request = key_scan_request(cluster, &existing.name, existing.definition.n, (1, 1));
+    let request =
+        key_scan_request(cluster, &existing_table.name, existing_table.definition.n, (1, 1));
     let mut cursor = None;
     loop {
-        let (records, next_cursor, _) = source.scan_page(&request, cursor.as_deref())?;
+        let (records, next_cursor, _) = cluster_client.scan_page(&request, cursor.as_deref())?;
         if !records.is_empty() || next_cursor.is_none() {
             return Ok(records.is_empty());
         }
@@ -51,19 +52,19 @@ pub fn is_empty(
 /// Drops an empty table, whose tombstones would otherwise conflict with the restored items. The
 /// table is closed before the final emptiness check, so that no client write is lost.
 pub fn drop_empty_table(
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
-    existing: &ExistingTable,
+    existing_table: &ExistingTable,
 ) -> Result<(), BackupError> {
-    source.patch_table(&existing.name, &json!({"restoring": PENDING_RECREATION}))?;
-    if !is_empty(source, cluster, existing)? {
-        source.patch_table(&existing.name, &json!({"restoring": null}))?;
+    cluster_client.patch_table(&existing_table.name, &json!({"restoring": PENDING_RECREATION}))?;
+    if !is_empty(cluster_client, cluster, existing_table)? {
+        cluster_client.patch_table(&existing_table.name, &json!({"restoring": null}))?;
         return Err(BackupError::Unsupported(format!(
             "the table {} was not restored, because a client is writing to it",
-            existing.name
+            existing_table.name
         )));
     }
-    source.delete_table(&existing.name)
+    cluster_client.delete_table(&existing_table.name)
 }
 
 /// Describes a table to create for a restore.
@@ -80,7 +81,7 @@ pub struct TableSpec<'a> {
 /// Creates the table, closed to clients, and uploads its module if necessary.
 pub fn create_table(
     file: &BackupFile<'_>,
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
     spec: &TableSpec<'_>,
 ) -> Result<(), BackupError> {
@@ -88,8 +89,8 @@ pub fn create_table(
     if let Some((_, n)) = reduced_replication(&json, cluster)? {
         json.insert("n".to_owned(), json!(n));
         for quorum in ["r", "w"] {
-            // A numeric quorum may exceed the cluster size. A symbolic one such as `majority`
-            // always fits.
+            // Remove a numeric quorum, which may exceed the cluster size. A symbolic quorum such as
+            // "quorum" or "all" always fits.
             if json.get(quorum).is_some_and(Value::is_number) {
                 json.remove(quorum);
             }
@@ -99,25 +100,27 @@ pub fn create_table(
     let module = module.map(|digest| verify::load_module(file, digest)).transpose()?;
     let reconciler = json.get("reconciler").and_then(Value::as_str);
     match module.flatten().zip(reconciler.map(str::to_owned)) {
-        // The table had no reconciler, or it had been deleted before the backup.
+        // Create the table without a reconciler: the table had none, or its reconciler was deleted
+        // before the backup.
         None => {
             json.remove("reconciler");
             json.remove("reconciler_digest");
         }
-        // Every node has this built-in reconciler, with the same merge behaviour, so there is no
-        // need to pin it.
+        // Do not pin a built-in reconciler's digest: every node has that reconciler, with the same
+        // merge behaviour.
         Some((module, name)) if module.built_in && is_built_in(&name) => {
             json.remove("reconciler_digest");
         }
         Some((module, name)) => {
-            // The cluster may have the same module under another name.
+            // Use the reconciler name from the table definition, because the backup may store the
+            // same module under another name.
             let module = ReconcilerModule { name, ..module };
-            let digests = source.module_digests(&module.name)?;
+            let digests = cluster_client.module_digests(&module.name)?;
             let has_module = digests
                 .as_ref()
                 .is_some_and(|(_, all_digests)| all_digests.contains(&module.digest));
             if !has_module {
-                source.add_module(&module)?;
+                cluster_client.add_module(&module)?;
             }
             let is_current = digests.is_none_or(|(current, _)| current == module.digest);
             if !is_current {
@@ -126,11 +129,12 @@ pub fn create_table(
         }
     }
     if spec.is_single_table_restore {
-        // The table was requested by name, so make it writable even if a copy had replaced it.
+        // Clear `moved_to` for a table that was requested by name, so that the restored table is
+        // writable even if a table copy had replaced the original.
         json.remove("moved_to");
     }
     json.insert("restoring".to_owned(), json!(spec.run_id));
-    source.put_table(spec.name, &json)
+    cluster_client.put_table(spec.name, &json)
 }
 
 /// Returns the original and the reduced replication factor if the cluster is too small for the
@@ -143,7 +147,8 @@ pub fn reduced_replication(
     let n = definition.n;
     let quorum_size = [definition.r, definition.w].map(|quorum| quorum.resolve(n).unwrap_or(n));
     let has_enough_nodes = quorum_size.iter().all(|quorum_size| *quorum_size <= cluster.node_count);
-    // Strict tables use as many replicas as there are nodes, and add more when nodes join.
+    // Never reduce the replication of a strict table: it adapts to the number of nodes and adds
+    // replicas when nodes join.
     let has_enough_nodes = has_enough_nodes || definition.is_strict();
     Ok((!has_enough_nodes).then_some((n, cluster.node_count)))
 }

@@ -38,7 +38,7 @@ impl RestoreValidator {
 
     /// Returns true if the corrupt item `name` may belong to one of the validated tables.
     pub fn may_contain(&self, name: &str) -> bool {
-        // A name without a table prefix may belong to any table.
+        // Treat an item name without a `table/` prefix as belonging to any table.
         let table = name.split_once('/').map(|(table, _)| table);
         table.is_none_or(|table| self.0.contains_key(table))
     }

@@ -82,13 +82,13 @@ pub enum CheckedRow {
 pub struct StoredItem {
     pub item: BackupItem,
     checksum: Checksum,
-    /// The backup run that first stored this version.
+    /// The number of the backup run that first stored this item version.
     first_run: i64,
     superseded_by_run: Option<i64>,
 }
 
 impl StoredItem {
-    /// Returns true if this version was current at the end of the given backup run.
+    /// Returns true if this item version was current at the end of the given backup run.
     pub fn existed_in_run(&self, backup: i64) -> bool {
         self.first_run <= backup
             && self.superseded_by_run.is_none_or(|superseded_by_run| superseded_by_run > backup)
@@ -106,7 +106,7 @@ pub fn verify(path: &Path, on_progress: ProgressCallback<'_>) -> Result<VerifyRe
         corrupt_modules: check_manifest(&file, &mut report)?,
         ..ResolverCache::default()
     };
-    let count = summarize_runs(&file, newest_backup, &mut report)?;
+    let expected_item_count = summarize_runs(&file, newest_backup, &mut report)?;
     let tables = tables_as_of(&file, i64::MAX)?;
     for (name, table_backup) in &tables {
         if let Err(error) = parse_definition(&table_backup.settings()) {
@@ -119,17 +119,17 @@ pub fn verify(path: &Path, on_progress: ProgressCallback<'_>) -> Result<VerifyRe
     for_each_row(&file, None, &mut |result| {
         match result {
             CheckedRow::Corrupt { name, reason, .. } => report.record_corruption(name, reason),
-            CheckedRow::Intact(stored) => {
-                let item = &stored.item;
+            CheckedRow::Intact(stored_item) => {
+                let item = &stored_item.item;
                 progress.stage.clone_from(&item.table);
-                match stored.superseded_by_run {
+                match stored_item.superseded_by_run {
                     Some(_) => report.archived_items += 1,
                     None => {
                         report.items += 1;
-                        total_checksum = total_checksum.wrapping_add(stored.checksum);
-                        let invalid = validator.check(item).map(str::to_owned);
-                        if let Some(reason) =
-                            invalid.or_else(|| check_resolved_value(&file, &mut resolvers, item))
+                        total_checksum = total_checksum.wrapping_add(stored_item.checksum);
+                        let validation_error = validator.check(item).map(str::to_owned);
+                        if let Some(reason) = validation_error
+                            .or_else(|| check_resolved_value(&file, &mut resolvers, item))
                         {
                             report.record_corruption(item.name(), reason);
                         }
@@ -152,11 +152,13 @@ pub fn verify(path: &Path, on_progress: ProgressCallback<'_>) -> Result<VerifyRe
         }
     }
     check_orphans(&file, &mut report)?;
-    let totals_match = report.items == count.cast_unsigned() && total_checksum == expected_checksum;
+    let totals_match =
+        report.items == expected_item_count.cast_unsigned() && total_checksum == expected_checksum;
     let rows = query_i64(&file, "SELECT count(*) FROM items")?.cast_unsigned();
     if report.corrupt_count == 0 && (!totals_match || rows != report.items) {
-        let reason =
-            format!("its {rows} items do not match the {count} items of the newest backup");
+        let reason = format!(
+            "its {rows} items do not match the {expected_item_count} items of the newest backup"
+        );
         report.record_corruption("the file".to_owned(), reason);
     }
     Ok(report)
@@ -164,27 +166,27 @@ pub fn verify(path: &Path, on_progress: ProgressCallback<'_>) -> Result<VerifyRe
 
 /// Runs a query that returns a single integer.
 fn query_i64(file: &BackupFile<'_>, sql: &str) -> Result<i64, BackupError> {
-    file.with_path(file.connection.query_row(sql, [], |row| row.get(0)))
+    file.with_path_context(file.connection.query_row(sql, [], |row| row.get(0)))
 }
 
 /// Adds run and table statistics to the report and returns the item count of the latest run.
 fn summarize_runs(
     file: &BackupFile<'_>,
-    newest: i64,
+    latest_run_number: i64,
     report: &mut VerifyReport,
 ) -> Result<i64, BackupError> {
     report.backups = query_i64(file, "SELECT count(*) FROM backups")?.cast_unsigned();
     let tables = query_i64(file, "SELECT count(DISTINCT table_name) FROM tables")?;
     report.tables = tables.cast_unsigned();
-    let last = file.connection.query_row(
+    let latest_run_row = file.connection.query_row(
         "SELECT finished_at, items FROM backups WHERE backup = ?1",
-        [newest],
+        [latest_run_number],
         |row| Ok((row.get(0)?, row.get(1)?)),
     );
-    let (finished_at, count): (String, i64) = file.with_path(last)?;
+    let (finished_at, count): (String, i64) = file.with_path_context(latest_run_row)?;
     report.finished_us = parse_time_us(&finished_at).unwrap_or_default();
     report.finished_at = finished_at;
-    let oldest = file.connection.query_row(
+    let stalest_table_row = file.connection.query_row(
         "SELECT table_name, begun_at FROM tables AS one JOIN backups USING (backup)
          WHERE owners_read > 0
              AND backup = (SELECT max(backup) FROM tables WHERE table_name = one.table_name)
@@ -192,9 +194,9 @@ fn summarize_runs(
         [],
         |row| Ok((row.get(0)?, row.get::<_, String>(1)?)),
     );
-    let oldest = file.with_path(oldest.optional())?;
-    report.stalest_table =
-        oldest.map(|(table, started_at)| (table, parse_time_us(&started_at).unwrap_or_default()));
+    let stalest_table_row = file.with_path_context(stalest_table_row.optional())?;
+    report.stalest_table = stalest_table_row
+        .map(|(table, started_at)| (table, parse_time_us(&started_at).unwrap_or_default()));
     Ok(count)
 }
 
@@ -227,7 +229,7 @@ pub fn tables_as_of(
         names.query_map([backup], |row| row.get(0))?.collect()
     };
     let mut tables = Vec::new();
-    for name in file.with_path(names())? {
+    for name in file.with_path_context(names())? {
         let table_backup = table_backup_as_of(file, &name, backup)?;
         tables.extend(table_backup.map(|table_backup| (name, table_backup)));
     }
@@ -248,7 +250,7 @@ fn check_manifest(
         let mut digests = file.connection.prepare("SELECT digest FROM modules")?;
         digests.query_map([], |row| row.get(0))?.collect()
     };
-    for digest in file.with_path(digests())? {
+    for digest in file.with_path_context(digests())? {
         if let Err(error) = load_module(file, &digest) {
             report.record_corruption(format!("module {digest}"), error.to_string());
             corrupt_modules.insert(digest);
@@ -283,9 +285,9 @@ fn check_resolved_value(
     resolvers: &mut ResolverCache,
     item: &BackupItem,
 ) -> Option<String> {
-    let stored = item.encoded_siblings.as_ref()?;
+    let encoded_siblings = item.encoded_siblings.as_ref()?;
     let key = item.key();
-    let (set, state) = match backup_stream::decode_row(&key, stored) {
+    let (set, state) = match backup_stream::decode_row(&key, encoded_siblings) {
         Ok(decoded) => decoded,
         Err(corruption) => return Some(corruption.to_string()),
     };
@@ -304,8 +306,10 @@ fn check_resolved_value(
         });
         resolvers.by_table.insert(item.table.clone(), resolver);
     }
-    let recomputed = resolvers.by_table.get(&item.table)?.as_ref()?.backup_item(&key, state, set);
-    (recomputed.value != item.value).then(|| "the module now returns a different value".to_owned())
+    let recomputed_item =
+        resolvers.by_table.get(&item.table)?.as_ref()?.backup_item(&key, state, set);
+    (recomputed_item.value != item.value)
+        .then(|| "the module now returns a different value".to_owned())
 }
 
 /// Creates a resolver from a table's latest definition and module. Returns `None` if the table is
@@ -351,12 +355,13 @@ pub fn load_module(
                 digest: digest.to_owned(),
                 bytes: row.get(1)?,
                 built_in: is_built_in,
-                // The real kind is determined when the module is compiled.
+                // Placeholder: whether the module is a data type is determined later, when the
+                // module is compiled.
                 is_data_type: false,
             })
         },
     );
-    let result: Option<ReconcilerModule> = file.with_path(result.optional())?;
+    let result: Option<ReconcilerModule> = file.with_path_context(result.optional())?;
     match result {
         Some(module) if Digest::of(&module.bytes).to_string() != module.digest => {
             Err(BackupError::Corrupt(format!(
@@ -382,7 +387,7 @@ pub fn for_each_row(
     for sql_table in sql_tables {
         let mut cursor = 0;
         loop {
-            let ids = file.with_path(next_ids(file, sql_table, table, cursor))?;
+            let ids = file.with_path_context(next_ids(file, sql_table, table, cursor))?;
             let Some(&last_id) = ids.last() else {
                 break;
             };
@@ -399,13 +404,14 @@ pub fn for_each_row(
     if table.is_some() {
         return Ok(());
     }
-    // Find deleted rows through the `places` index, which has a second copy of each key.
+    // Find item rows that are missing from the file by using the key index (the SQL table
+    // `places`), which has a second copy of each item key.
     let missing_ids = || -> rusqlite::Result<Vec<i64>> {
         let missing_ids = "SELECT id FROM places WHERE id NOT IN (SELECT id FROM stored) LIMIT ?1";
         let mut missing_ids = file.connection.prepare(missing_ids)?;
         missing_ids.query_map([MAX_LISTED_CORRUPT_ITEMS as i64], |row| row.get(0))?.collect()
     };
-    for id in file.with_path(missing_ids())? {
+    for id in file.with_path_context(missing_ids())? {
         visit(unreadable_row(file, id, "the item is missing from the file"))?;
     }
     Ok(())
@@ -467,7 +473,7 @@ pub fn read_partition_key(
         let mut select = file.connection.prepare(&select)?;
         select.query_map((text, table, bytes), parse_row)?.collect()
     };
-    file.with_path(query())
+    file.with_path_context(query())
 }
 
 fn parse_row(row: &Row<'_>) -> rusqlite::Result<CheckedRow> {

@@ -12,10 +12,11 @@ use tokio::sync::Semaphore;
 
 use super::pacing::ArrivalSchedule;
 
-/// Maximum number of queued requests. Beyond this, the count of dropped requests shows overload as
-/// well as queueing delay would.
+/// Maximum number of queued open-loop requests. Further requests are dropped and counted, which
+/// reveals overload just as a longer queue would.
 pub const MAX_BACKLOG: usize = 65_536;
-/// Maximum time that the pacer sleeps, so that it notices a stop request promptly.
+/// Maximum sleep of the pacer (the thread that enqueues scheduled requests), so that it notices a
+/// stop request promptly.
 const MAX_PACER_SLEEP: Duration = Duration::from_millis(20);
 
 /// FIFO queue of the scheduled send times of requests that are due.
@@ -48,14 +49,14 @@ impl Backlog {
 
     /// Moves send times from `due_ns` to the queue. Those that do not fit remain in `due_ns`.
     fn push(&self, due_ns: &mut VecDeque<u64>) {
-        let added = {
+        let added_count = {
             let mut queue = self.lock();
             let free_slots = MAX_BACKLOG.saturating_sub(queue.len());
-            let added = free_slots.min(due_ns.len());
-            queue.extend(due_ns.drain(..added));
-            added
+            let added_count = free_slots.min(due_ns.len());
+            queue.extend(due_ns.drain(..added_count));
+            added_count
         };
-        self.permits.add_permits(added);
+        self.permits.add_permits(added_count);
     }
 
     /// Waits for a request and returns its scheduled send time, or `None` once the run has ended.

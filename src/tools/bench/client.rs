@@ -161,7 +161,7 @@ pub struct BenchClient {
     node: DialTarget,
     host: HeaderValue,
     authorization: Option<HeaderValue>,
-    names: Arc<KeyFormatter>,
+    key_formatter: Arc<KeyFormatter>,
     values: ValuePool,
     timeout: Duration,
     connection: Option<Connection>,
@@ -176,7 +176,7 @@ impl BenchClient {
     pub async fn open(
         node: &DialTarget,
         authorization: Option<HeaderValue>,
-        names: Arc<KeyFormatter>,
+        key_formatter: Arc<KeyFormatter>,
         values: ValuePool,
         timeout: Duration,
         first_value: u64,
@@ -189,7 +189,7 @@ impl BenchClient {
             node: node.clone(),
             host: host.map_err(connect_error)?,
             authorization,
-            names,
+            key_formatter,
             values,
             timeout,
             connection: Some(connection),
@@ -206,10 +206,10 @@ impl BenchClient {
     /// Scans up to `items` items, starting at `key`.
     pub async fn list(&mut self, key: u64, items: u64) -> CallResult {
         self.reserve_path_buffer();
-        let result = self.names.write_scan_path(key, items, &mut self.path_buffer);
+        let result = self.key_formatter.write_scan_path(key, items, &mut self.path_buffer);
         result.expect("writing to BytesMut cannot fail");
         let path = self.path_buffer.split().freeze();
-        let request = self.request_to(Method::GET, path, Bytes::new());
+        let request = self.build_request(Method::GET, path, Bytes::new());
         self.send(request).await
     }
 
@@ -222,12 +222,12 @@ impl BenchClient {
             }
             self.value_index = self.value_index.wrapping_add(1);
             let value = is_write.then(|| self.values.nth(self.value_index));
-            let result = self.names.write_batch_entry(key, value.as_deref(), &mut body);
+            let result = self.key_formatter.write_batch_entry(key, value.as_deref(), &mut body);
             result.expect("writing to BytesMut cannot fail");
         }
         body.extend_from_slice(b"]}");
-        let path = self.names.batch_path().into();
-        let mut request = self.request_to(Method::POST, path, body.freeze());
+        let path = self.key_formatter.batch_path().into();
+        let mut request = self.build_request(Method::POST, path, body.freeze());
         if let Ok(request) = &mut request {
             request.headers_mut().insert(CONTENT_TYPE, JSON);
         }
@@ -253,7 +253,7 @@ impl BenchClient {
         context: Option<HeaderValue>,
         body: Bytes,
     ) -> CallResult {
-        let request = self.request(method, key, context, body);
+        let request = self.build_item_request(method, key, context, body);
         self.send(request).await
     }
 
@@ -283,7 +283,7 @@ impl BenchClient {
         }
     }
 
-    fn request(
+    fn build_item_request(
         &mut self,
         method: Method,
         key: u64,
@@ -291,10 +291,12 @@ impl BenchClient {
         body: Bytes,
     ) -> Result<Request<Full<Bytes>>, hyper::http::Error> {
         self.reserve_path_buffer();
-        self.names.write_path(key, &mut self.path_buffer).expect("writing to BytesMut cannot fail");
+        self.key_formatter
+            .write_path(key, &mut self.path_buffer)
+            .expect("writing to BytesMut cannot fail");
         let is_write = method == Method::PUT;
         let path = self.path_buffer.split().freeze();
-        let mut request = self.request_to(method, path, body)?;
+        let mut request = self.build_request(method, path, body)?;
         let headers = request.headers_mut();
         if is_write {
             headers.insert(CONTENT_TYPE, OCTET_STREAM);
@@ -305,7 +307,7 @@ impl BenchClient {
         Ok(request)
     }
 
-    fn request_to(
+    fn build_request(
         &self,
         method: Method,
         path: Bytes,
@@ -333,7 +335,7 @@ impl BenchClient {
     ) -> Result<ResponseSummary, CallError> {
         loop {
             let cached = self.connection.take();
-            let (mut connection, is_fresh) = match cached {
+            let (mut connection, is_new_connection) = match cached {
                 Some(cached) if !cached.is_closed() => (cached, false),
                 _ => (self.connect().await?, true),
             };
@@ -344,7 +346,7 @@ impl BenchClient {
                 }
                 // Nodes close idle connections, and connections whose request they rejected without
                 // reading the body. This request was never sent, so retry it on a new connection.
-                Err(SendError { unsent_request: Some(unsent), .. }) if !is_fresh => {
+                Err(SendError { unsent_request: Some(unsent), .. }) if !is_new_connection => {
                     request = *unsent
                 }
                 Err(SendError { source, .. }) => {

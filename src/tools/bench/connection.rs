@@ -84,7 +84,7 @@ impl Connection {
                         Err(error) => io::Error::other(error),
                     },
                 })),
-                (polled, _) => polled,
+                (response_poll, _) => response_poll,
             }
         })
         .await

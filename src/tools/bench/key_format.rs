@@ -68,7 +68,7 @@ impl KeyFormatter {
         self.write_partition_key(key, path)?;
         let start = key % ITEMS_PER_PARTITION_KEY;
         write!(path, "?start={start:03}&limit={items}")?;
-        // The write quorum `w` is not valid on reads.
+        // Append the query parameters except the write quorum `w`, which is not valid on reads.
         for (name, value) in self.parameters().filter(|(name, _)| *name != "w") {
             write!(path, "&{name}={value}")?;
         }

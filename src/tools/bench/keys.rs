@@ -12,12 +12,12 @@ use kinfold_base::clock::SeededRng;
 pub const ZIPFIAN_CONSTANT: f64 = 0.99;
 /// Number of ranks that YCSB samples from before hashing them onto the keys, so that popularity is
 /// independent of the item count.
-const SCRAMBLED_ITEMS: u64 = 10_000_000_000;
-/// YCSB's precomputed Zipf normalization constant for [`SCRAMBLED_ITEMS`].
+const SCRAMBLED_RANK_COUNT: u64 = 10_000_000_000;
+/// YCSB's precomputed Zipf normalization constant for [`SCRAMBLED_RANK_COUNT`] ranks.
 const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
-/// Number of zeta terms summed directly. The rest uses the Euler-Maclaurin formula, which is
-/// accurate to `f64` precision there and takes constant time.
-const EXACT_TERMS: u64 = 100_000;
+/// Number of terms of the Zipf normalization sum that are added one by one. The remaining terms are
+/// approximated in constant time by the Euler-Maclaurin formula, to `f64` precision.
+const EXACT_ZETA_TERMS: u64 = 100_000;
 /// Number of significand bits in an `f64`.
 const FRACTION_BITS: u32 = 53;
 
@@ -39,7 +39,7 @@ pub fn random_below(items: u64, rng: &mut SeededRng) -> u64 {
 /// Returns the sum of `1 / i^θ` for `from < i <= to`.
 fn zeta(from: u64, to: u64) -> f64 {
     let theta = ZIPFIAN_CONSTANT;
-    let exact_to = to.min(from.max(EXACT_TERMS));
+    let exact_to = to.min(from.max(EXACT_ZETA_TERMS));
     let mut sum: f64 = (from + 1..=exact_to).map(|i| (i as f64).powf(-theta)).sum();
     if exact_to < to {
         let (m, n) = (exact_to as f64, to as f64);
@@ -96,7 +96,7 @@ impl Zipfian {
         ((self.items as f64 * spread) as u64).min(self.items - 1)
     }
 
-    /// Samples a rank.
+    /// Draws a random popularity rank; rank 0 is the most frequent.
     pub fn sample(&self, rng: &mut SeededRng) -> u64 {
         self.rank(random_fraction(rng))
     }
@@ -104,7 +104,7 @@ impl Zipfian {
 
 /// Hashes a rank as YCSB does: the absolute value of the signed FNV-1a hash of its little-endian
 /// bytes.
-fn scramble(rank: u64) -> u64 {
+fn hash_rank(rank: u64) -> u64 {
     let hash = rank.to_le_bytes().iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(1_099_511_628_211)
     });
@@ -154,7 +154,7 @@ impl KeySampler {
         assert!(items > 0, "item count must be positive");
         match distribution {
             Distribution::Zipfian => KeySampler::Zipfian {
-                ranks: Zipfian::with_zeta(SCRAMBLED_ITEMS, SCRAMBLED_ZETA),
+                ranks: Zipfian::with_zeta(SCRAMBLED_RANK_COUNT, SCRAMBLED_ZETA),
                 items,
             },
             Distribution::Uniform => KeySampler::Uniform,
@@ -166,7 +166,7 @@ impl KeySampler {
     pub fn sample(&mut self, items: u64, rng: &mut SeededRng) -> u64 {
         match self {
             // Use the initial item count, so that inserts do not change which keys are hot.
-            KeySampler::Zipfian { ranks, items } => scramble(ranks.sample(rng)) % *items,
+            KeySampler::Zipfian { ranks, items } => hash_rank(ranks.sample(rng)) % *items,
             KeySampler::Uniform => random_below(items, rng),
             KeySampler::Latest(ranks) => {
                 ranks.grow(items);
@@ -187,11 +187,12 @@ mod tests {
         let term = |i: u64| (i as f64).powf(-ZIPFIAN_CONSTANT);
         let exact: f64 = (1..=1_000_000).map(term).sum();
         assert!((zeta(0, 1_000_000) - exact).abs() < 1e-9);
-        // Partial sums must add up, because `grow` extends zeta incrementally.
-        let parts = zeta(0, 10) + zeta(10, 150_000) + zeta(150_000, 1_000_000);
-        assert!((parts - exact).abs() < 1e-9, "{parts} is not {exact}");
+        // Check that partial zeta sums add up to the full sum, because `Zipfian::grow` extends the
+        // sum incrementally.
+        let sum_of_partials = zeta(0, 10) + zeta(10, 150_000) + zeta(150_000, 1_000_000);
+        assert!((sum_of_partials - exact).abs() < 1e-9, "{sum_of_partials} is not {exact}");
         // Cross-check with the constant in YCSB's source.
-        assert!((zeta(0, SCRAMBLED_ITEMS) - SCRAMBLED_ZETA).abs() < 1e-6);
+        assert!((zeta(0, SCRAMBLED_RANK_COUNT) - SCRAMBLED_ZETA).abs() < 1e-6);
     }
 
     /// The generator is exact for the first two ranks and uses the approximation of Gray et al. for
@@ -199,20 +200,21 @@ mod tests {
     #[test]
     fn rank_frequencies_follow_zipf_law() {
         const ITEMS: u64 = 1_000;
-        const DRAWS: u32 = 1_000_000;
+        const SAMPLE_COUNT: u32 = 1_000_000;
         let ranks = Zipfian::new(ITEMS);
         let mut rng = SeededRng::from_seed(7);
         let mut counts = vec![0_u32; ITEMS as usize];
-        for _ in 0..DRAWS {
+        for _ in 0..SAMPLE_COUNT {
             counts[ranks.sample(&mut rng) as usize] += 1;
         }
         let sum = zeta(0, ITEMS);
         let expected = |rank: usize| (rank as f64 + 1.0).powf(-ZIPFIAN_CONSTANT) / sum;
-        let observed = |rank: usize| f64::from(counts[rank]) / f64::from(DRAWS);
+        let observed = |rank: usize| f64::from(counts[rank]) / f64::from(SAMPLE_COUNT);
         for rank in [0, 1] {
             assert!((observed(rank) / expected(rank) - 1.0).abs() < 0.02, "rank {rank}");
         }
-        // The approximation is accurate for whole ranges of ranks.
+        // Compare total frequencies over ranges of ranks, because the generator only approximates
+        // the frequency of a single rank.
         for rank_range in [0..10, 10..100, 100..1_000] {
             let (mut expected_total, mut observed_total) = (0.0, 0.0);
             for rank in rank_range.clone() {
@@ -236,32 +238,32 @@ mod tests {
             counts[keys.sample(10_000 + sample, &mut rng) as usize] += 1;
         }
         let hottest = (0..counts.len()).max_by_key(|key| counts[*key]).unwrap();
-        assert_eq!(hottest as u64, scramble(0) % 10_000);
+        assert_eq!(hottest as u64, hash_rank(0) % 10_000);
         let share = f64::from(counts[hottest]) / 200_000.0;
         let expected = 1.0 / SCRAMBLED_ZETA;
         assert!((share / expected - 1.0).abs() < 0.05, "{share}");
-        let low: u32 = counts[..5_000].iter().sum();
-        assert!((60_000..140_000).contains(&low), "{low} of 200,000 below");
+        let lower_half_hits: u32 = counts[..5_000].iter().sum();
+        assert!((60_000..140_000).contains(&lower_half_hits), "{lower_half_hits} of 200,000 below");
     }
 
     /// The expected values come from YCSB's `Utils.fnvhash64`.
     #[test]
     fn scramble_matches_ycsb() {
-        assert_eq!(scramble(0), 6_284_781_860_667_377_211);
-        assert_eq!(scramble(1), 8_517_097_267_634_966_620);
+        assert_eq!(hash_rank(0), 6_284_781_860_667_377_211);
+        assert_eq!(hash_rank(1), 8_517_097_267_634_966_620);
     }
 
     #[test]
     fn latest_distribution_favours_newest_key() {
         let mut keys = KeySampler::new(Distribution::Latest, 1_000);
         let mut rng = SeededRng::from_seed(3);
-        let mut newest = [0_u32; 2];
+        let mut newest_key_hits = [0_u32; 2];
         for (index, items) in [(0, 1_000), (1, 5_000)] {
             for _ in 0..100_000 {
-                newest[index] += u32::from(keys.sample(items, &mut rng) == items - 1);
+                newest_key_hits[index] += u32::from(keys.sample(items, &mut rng) == items - 1);
             }
             let expected = 1.0 / zeta(0, items);
-            let share = f64::from(newest[index]) / 100_000.0;
+            let share = f64::from(newest_key_hits[index]) / 100_000.0;
             assert!((share / expected - 1.0).abs() < 0.05, "{items} items: {share}");
         }
     }

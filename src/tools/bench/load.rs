@@ -25,39 +25,39 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The result of the load phase.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadSummary {
-    pub written: u64,
+    pub written_count: u64,
     /// Number of items that already existed with the right value length.
-    pub reused: u64,
+    pub reused_count: u64,
     pub elapsed_s: f64,
 }
 
 #[derive(Default)]
 struct LoadProgress {
     next_key: AtomicU64,
-    written: AtomicU64,
-    reused: AtomicU64,
+    written_count: AtomicU64,
+    reused_count: AtomicU64,
     is_stopped: AtomicBool,
 }
 
 impl LoadProgress {
-    fn completed(&self) -> u64 {
-        self.written.load(Ordering::Relaxed) + self.reused.load(Ordering::Relaxed)
+    fn completed_count(&self) -> u64 {
+        self.written_count.load(Ordering::Relaxed) + self.reused_count.load(Ordering::Relaxed)
     }
 }
 
 async fn connect(
     plan: &BenchPlan,
-    names: &Arc<KeyFormatter>,
+    key_formatter: &Arc<KeyFormatter>,
     connection_index: usize,
 ) -> Result<BenchClient, BenchError> {
     let values = ValuePool::new(plan.value_bytes, plan.seed);
-    let (node, key) = (plan.server(connection_index), plan.authorization.clone());
-    BenchClient::open(node, key, names.clone(), values, plan.timeout, 0)
+    let (node, authorization) = (plan.server(connection_index), plan.authorization.clone());
+    BenchClient::open(node, authorization, key_formatter.clone(), values, plan.timeout, 0)
         .await
         .map_err(|error| BenchError::Unreachable(error.to_string()))
 }
 
-fn names(plan: &BenchPlan) -> Arc<KeyFormatter> {
+fn new_key_formatter(plan: &BenchPlan) -> Arc<KeyFormatter> {
     Arc::new(KeyFormatter::new(
         &plan.table,
         plan.has_sort_keys,
@@ -67,10 +67,10 @@ fn names(plan: &BenchPlan) -> Arc<KeyFormatter> {
     ))
 }
 
-/// Returns true if the table is loaded. Keys are written in order, so only the first and last are
-/// checked.
+/// Returns true if the table already holds the benchmark's items. Items are written in key order,
+/// so only the first and last item are checked.
 pub async fn is_loaded(plan: &BenchPlan) -> Result<bool, BenchError> {
-    let mut client = connect(plan, &names(plan), 0).await?;
+    let mut client = connect(plan, &new_key_formatter(plan), 0).await?;
     for key in [0, plan.key_count.saturating_sub(1)] {
         let reply = head_with_retry(&mut client, key).await;
         match reply.outcome {
@@ -164,12 +164,12 @@ async fn load_keys(
             break;
         }
         match ensure_item(client, key, plan.value_bytes as u64, may_exist).await {
-            LoadOutcome::Written => progress.written.fetch_add(1, Ordering::Relaxed),
-            LoadOutcome::Reused => progress.reused.fetch_add(1, Ordering::Relaxed),
+            LoadOutcome::Written => progress.written_count.fetch_add(1, Ordering::Relaxed),
+            LoadOutcome::Reused => progress.reused_count.fetch_add(1, Ordering::Relaxed),
             LoadOutcome::Failed(reply) => {
                 progress.is_stopped.store(true, Ordering::Relaxed);
                 return Err(BenchError::Load {
-                    loaded: progress.completed(),
+                    loaded: progress.completed_count(),
                     keys: plan.key_count,
                     reason: reply.error_message(),
                 });
@@ -187,9 +187,10 @@ pub async fn load(
     stop: impl Future<Output = ()>,
 ) -> Result<LoadSummary, BenchError> {
     let stopwatch = Stopwatch::start();
-    let names = names(plan);
-    // Keys are written in order, so if the first is missing, the existence checks can be skipped.
-    let may_exist = match head_with_retry(&mut connect(plan, &names, 0).await?, 0).await {
+    let key_formatter = new_key_formatter(plan);
+    // Skip the per-item existence checks if the first item is missing: items are written in key
+    // order, so no earlier run has loaded the table.
+    let may_exist = match head_with_retry(&mut connect(plan, &key_formatter, 0).await?, 0).await {
         reply if reply.outcome == Outcome::Absent => false,
         reply if reply.outcome.is_success() => true,
         reply => return Err(BenchError::ProbeFailed(reply.error_message())),
@@ -199,9 +200,10 @@ pub async fn load(
     let mut workers = {
         let progress = progress.clone();
         workers::spawn(plan.threads, plan.connections, move |connection_index| {
-            let (progress, names, plan) = (progress.clone(), names.clone(), shared_plan.clone());
+            let (progress, key_formatter, plan) =
+                (progress.clone(), key_formatter.clone(), shared_plan.clone());
             async move {
-                let mut client = connect(&plan, &names, connection_index).await?;
+                let mut client = connect(&plan, &key_formatter, connection_index).await?;
                 load_keys(&mut client, &plan, &progress, may_exist).await
             }
         })
@@ -221,20 +223,20 @@ pub async fn load(
                 is_stopped = true;
                 progress.is_stopped.store(true, Ordering::Relaxed);
             }
-            () = tokio::time::sleep(PROGRESS_INTERVAL) => on_progress(progress.completed()),
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => on_progress(progress.completed_count()),
         }
     }
-    on_progress(progress.completed());
-    if is_stopped && progress.completed() < plan.key_count {
+    on_progress(progress.completed_count());
+    if is_stopped && progress.completed_count() < plan.key_count {
         return Err(BenchError::Load {
-            loaded: progress.completed(),
+            loaded: progress.completed_count(),
             keys: plan.key_count,
             reason: "interrupted".to_owned(),
         });
     }
     Ok(LoadSummary {
-        written: progress.written.load(Ordering::Relaxed),
-        reused: progress.reused.load(Ordering::Relaxed),
+        written_count: progress.written_count.load(Ordering::Relaxed),
+        reused_count: progress.reused_count.load(Ordering::Relaxed),
         elapsed_s: stopwatch.elapsed_ns() as f64 / 1e9,
     })
 }

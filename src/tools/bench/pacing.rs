@@ -64,7 +64,8 @@ impl ArrivalSchedule {
         self.last_arrival_s = match self.arrivals {
             // Compute from the count, so that rounding errors do not accumulate.
             ArrivalProcess::Even => self.count as f64 / self.per_second,
-            // The random fraction is below 1, so the logarithm is finite.
+            // Add an exponentially distributed gap. The random fraction is below 1, so the
+            // logarithm is finite.
             ArrivalProcess::Poisson => {
                 self.last_arrival_s - (1.0 - random_fraction(&mut self.rng)).ln() / self.per_second
             }

@@ -84,7 +84,7 @@ pub fn draw(plan: &BenchPlan, results: &BenchResults) -> String {
 
 /// A labelled line in a chart panel.
 struct Series {
-    class: String,
+    css_class: String,
     points: Vec<(f64, f64)>,
     name: String,
 }
@@ -100,9 +100,9 @@ impl Svg {
              width=\"{WIDTH}\" height=\"{height}\" role=\"img\" \
              font-family=\"system-ui, -apple-system, 'Segoe UI', 'DejaVu Sans', sans-serif\">\n<style>\n"
         );
-        text.push_str(&style(|(light, _)| light, "#fcfcfb", "#0b0b0b", "#52514e", "#e1e0d9"));
+        text.push_str(&stylesheet(|(light, _)| light, "#fcfcfb", "#0b0b0b", "#52514e", "#e1e0d9"));
         text.push_str("@media (prefers-color-scheme: dark) {\n");
-        text.push_str(&style(|(_, dark)| dark, "#1a1a19", "#ffffff", "#c3c2b7", "#383835"));
+        text.push_str(&stylesheet(|(_, dark)| dark, "#1a1a19", "#ffffff", "#c3c2b7", "#383835"));
         text.push_str("}\n</style>\n<rect class=\"ground\" width=\"100%\" height=\"100%\"/>\n");
         Svg { text }
     }
@@ -116,10 +116,10 @@ impl Svg {
         self.text.write_fmt(markup).expect("writing to a String cannot fail");
     }
 
-    fn draw_text(&mut self, class: &str, anchor: &str, x: f64, y: f64, text: &str) {
+    fn draw_text(&mut self, css_class: &str, anchor: &str, x: f64, y: f64, text: &str) {
         let text = escape_xml(text);
         self.append(format_args!(
-            "<text class=\"{class}\" text-anchor=\"{anchor}\" x=\"{x:.1}\" y=\"{y:.1}\">{text}</text>\n"
+            "<text class=\"{css_class}\" text-anchor=\"{anchor}\" x=\"{x:.1}\" y=\"{y:.1}\">{text}</text>\n"
         ));
     }
 
@@ -191,14 +191,14 @@ impl Svg {
         for line in lines {
             let mut path = String::new();
             for (index, (x, y)) in line.points.iter().enumerate() {
-                let step = if index == 0 { 'M' } else { 'L' };
-                path.push_str(&format!("{step}{x:.1} {y:.1}"));
+                let path_command = if index == 0 { 'M' } else { 'L' };
+                path.push_str(&format!("{path_command}{x:.1} {y:.1}"));
             }
-            self.append(format_args!("<path class=\"line {}\" d=\"{path}\"/>\n", line.class));
+            self.append(format_args!("<path class=\"line {}\" d=\"{path}\"/>\n", line.css_class));
             if let Some((x, y)) = line.points.last() {
                 self.append(format_args!(
                     "<circle class=\"{}\" cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3.5\"/>\n",
-                    line.class
+                    line.css_class
                 ));
                 labels.push((*x, *y, line));
             }
@@ -207,9 +207,10 @@ impl Svg {
         let label_area_top = panel.bottom - LABEL_HEIGHT * labels.len() as f64;
         let mut previous_y = panel.top - LABEL_HEIGHT;
         for (index, (x, y, line)) in labels.iter().enumerate() {
-            let lowest = label_area_top + LABEL_HEIGHT * (index as f64 + 1.0);
-            let position =
-                (y + 4.0).max(previous_y + LABEL_HEIGHT).min(lowest.max(previous_y + LABEL_HEIGHT));
+            let max_label_y = label_area_top + LABEL_HEIGHT * (index as f64 + 1.0);
+            let position = (y + 4.0)
+                .max(previous_y + LABEL_HEIGHT)
+                .min(max_label_y.max(previous_y + LABEL_HEIGHT));
             previous_y = position;
             self.draw_text("name", "start", x + 9.0, position, &line.name);
         }
@@ -217,21 +218,21 @@ impl Svg {
 
     /// Draws the latency percentile curve of each operation type.
     fn draw_percentiles(&mut self, panel: Panel, results: &BenchResults) {
-        let successful: Vec<(Operation, &Histogram<u64>)> = Operation::ALL
+        let success_latencies: Vec<(Operation, &Histogram<u64>)> = Operation::ALL
             .into_iter()
             .filter_map(|operation| {
                 let latencies = results.recorder.latencies_us(operation, Outcome::Ok)?;
                 Some((operation, latencies))
             })
             .collect();
-        let max_value = successful.iter().map(|(_, latencies)| latencies.len()).max();
-        let max_ratio = (max_value.unwrap_or(1) as f64).clamp(100.0, MAX_TAIL_RATIO);
-        let x = Axis::exact_log(1.0, max_ratio, PLOT_LEFT, PLOT_RIGHT);
-        let low = successful.iter().map(|(_, latencies)| latencies.min()).min();
-        let high = successful.iter().map(|(_, latencies)| latencies.max()).max();
+        let max_sample_count = success_latencies.iter().map(|(_, latencies)| latencies.len()).max();
+        let max_tail_ratio = (max_sample_count.unwrap_or(1) as f64).clamp(100.0, MAX_TAIL_RATIO);
+        let x = Axis::exact_log(1.0, max_tail_ratio, PLOT_LEFT, PLOT_RIGHT);
+        let min_latency_us = success_latencies.iter().map(|(_, latencies)| latencies.min()).min();
+        let max_latency_us = success_latencies.iter().map(|(_, latencies)| latencies.max()).max();
         let y = Axis::log(
-            low.unwrap_or(100).max(1) as f64,
-            high.unwrap_or(1_000) as f64,
+            min_latency_us.unwrap_or(100).max(1) as f64,
+            max_latency_us.unwrap_or(1_000) as f64,
             panel.bottom,
             panel.top,
         );
@@ -248,19 +249,19 @@ impl Svg {
         ];
         let ticks: Vec<(f64, String)> = percentiles
             .iter()
-            .filter(|(tail_ratio, _)| *tail_ratio <= max_ratio)
+            .filter(|(tail_ratio, _)| *tail_ratio <= max_tail_ratio)
             .map(|(tail_ratio, label)| (x.position(*tail_ratio), (*label).to_owned()))
             .collect();
         self.draw_x_axis(panel, &ticks, "percentile");
-        let lines: Vec<Series> = successful
+        let lines: Vec<Series> = success_latencies
             .iter()
             .map(|(operation, latencies)| {
-                let points = tail_ratios(latencies.len(), max_ratio).map(|tail_ratio| {
+                let points = tail_ratios(latencies.len(), max_tail_ratio).map(|tail_ratio| {
                     let latency_us = latencies.value_at_quantile(1.0 - 1.0 / tail_ratio);
                     (x.position(tail_ratio), y.position(latency_us as f64))
                 });
                 Series {
-                    class: class(*operation),
+                    css_class: operation_css_class(*operation),
                     points: points.collect(),
                     name: operation.name().to_owned(),
                 }
@@ -307,17 +308,17 @@ impl Svg {
             ));
             self.draw_text("words", "start", PLOT_LEFT + 6.0, position - 6.0, "due");
         }
-        let failed = results.timeline.iter().any(|second| second.failed > 0);
+        let has_failures = results.timeline.iter().any(|second| second.failed > 0);
         let lines: Vec<Series> = metrics
             .iter()
-            .filter(|(class, _, _)| *class == "all" || failed)
-            .map(|(class, name, metric)| {
+            .filter(|(css_class, _, _)| *css_class == "all" || has_failures)
+            .map(|(css_class, name, metric)| {
                 let points = timeline.iter().filter_map(|group| {
                     let at_s = group.last()?.at_s;
                     Some((x.position(at_s), y.position(per_second(group, *metric))))
                 });
                 Series {
-                    class: (*class).to_owned(),
+                    css_class: (*css_class).to_owned(),
                     points: points.collect(),
                     name: (*name).to_owned(),
                 }
@@ -361,7 +362,7 @@ impl Svg {
                     })
                     .collect();
                 (!points.is_empty()).then(|| Series {
-                    class: class(operation),
+                    css_class: operation_css_class(operation),
                     points,
                     name: operation.name().to_owned(),
                 })
@@ -371,14 +372,14 @@ impl Svg {
     }
 }
 
-fn class(operation: Operation) -> String {
+fn operation_css_class(operation: Operation) -> String {
     format!("c{}", operation as usize)
 }
 
-/// Returns log-spaced values of `n` for the quantiles `1 - 1/n`, as far as `count` samples can
-/// resolve them.
-fn tail_ratios(count: u64, max_ratio: f64) -> impl Iterator<Item = f64> {
-    let last = (count as f64).clamp(1.0, max_ratio);
+/// Returns the x values of a percentile curve: log-spaced numbers `n`, each standing for the
+/// quantile `1 - 1/n`. No `n` exceeds the sample count or `max_tail_ratio`.
+fn tail_ratios(count: u64, max_tail_ratio: f64) -> impl Iterator<Item = f64> {
+    let last = (count as f64).clamp(1.0, max_tail_ratio);
     let decades = last.log10();
     let steps = (decades * f64::from(POINTS_PER_DECADE)).ceil().max(1.0) as u32;
     (0..=steps).map(move |step| 10_f64.powf(decades * f64::from(step) / f64::from(steps)))
@@ -390,26 +391,26 @@ fn downsample(timeline: &[IntervalSample]) -> Vec<Vec<&IntervalSample>> {
     timeline.chunks(size).map(|seconds| seconds.iter().collect()).collect()
 }
 
-fn style(
-    pick: impl Fn((&'static str, &'static str)) -> &'static str,
+fn stylesheet(
+    select_colour: impl Fn((&'static str, &'static str)) -> &'static str,
     background: &str,
     foreground: &str,
-    muted: &str,
+    muted_colour: &str,
     grid: &str,
 ) -> String {
-    let failure_colour = pick(FAILURE_COLOURS);
+    let failure_colour = select_colour(FAILURE_COLOURS);
     let mut text = format!(
         ".ground {{ fill: {background} }}\n\
          .title {{ fill: {foreground}; font-size: 19px; font-weight: 600 }}\n\
          .name {{ fill: {foreground}; font-size: 13px; font-weight: 600; paint-order: stroke; stroke: {background}; stroke-width: 4px }}\n\
-         .words {{ fill: {muted}; font-size: 12px }}\n\
+         .words {{ fill: {muted_colour}; font-size: 12px }}\n\
          .grid {{ stroke: {grid}; fill: none }}\n\
-         .due {{ stroke: {muted}; fill: none; stroke-dasharray: 4 4 }}\n\
+         .due {{ stroke: {muted_colour}; fill: none; stroke-dasharray: 4 4 }}\n\
          .all {{ stroke: {foreground}; fill: {foreground} }}\n\
          .bad {{ stroke: {failure_colour}; fill: {failure_colour} }}\n"
     );
     for (index, colours) in COLOURS.into_iter().enumerate() {
-        let colour = pick(colours);
+        let colour = select_colour(colours);
         text.push_str(&format!(".c{index} {{ stroke: {colour}; fill: {colour} }}\n"));
     }
     text.push_str(".line { fill: none; stroke-width: 2; stroke-linejoin: round }\n");

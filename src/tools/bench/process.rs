@@ -8,8 +8,8 @@ use std::io;
 /// `USER_HZ`, the unit of CPU times in `/proc`. It is 100 on all supported platforms.
 const TICKS_PER_SECOND: f64 = 100.0;
 /// Index of `utime` in `/proc/PID/stat`, counted from the field after the command name.
-const USER_FIELD: usize = 11;
-const SYSTEM_FIELD: usize = 12;
+const UTIME_FIELD_INDEX: usize = 11;
+const STIME_FIELD_INDEX: usize = 12;
 
 /// Returns this process's user plus system CPU time, or `None` if it is unavailable.
 pub fn own_cpu_seconds() -> Option<f64> {
@@ -19,13 +19,14 @@ pub fn own_cpu_seconds() -> Option<f64> {
 /// Returns the user plus system CPU time of a local process.
 pub fn cpu_seconds(pid: u32) -> io::Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed stat file in /proc");
+    let malformed_error =
+        || io::Error::new(io::ErrorKind::InvalidData, "malformed stat file in /proc");
     // Split at the last parenthesis, because the command name may contain any character.
-    let (_, fields) = stat.rsplit_once(") ").ok_or_else(malformed)?;
+    let (_, fields) = stat.rsplit_once(") ").ok_or_else(malformed_error)?;
     let fields: Vec<&str> = fields.split_whitespace().collect();
     let ticks = |index: usize| -> Option<f64> { fields.get(index)?.parse().ok() };
-    let (user, system) = (ticks(USER_FIELD), ticks(SYSTEM_FIELD));
-    Ok((user.ok_or_else(malformed)? + system.ok_or_else(malformed)?) / TICKS_PER_SECOND)
+    let (user, system) = (ticks(UTIME_FIELD_INDEX), ticks(STIME_FIELD_INDEX));
+    Ok((user.ok_or_else(malformed_error)? + system.ok_or_else(malformed_error)?) / TICKS_PER_SECOND)
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ impl Outcome {
         }
     }
 
-    /// Returns the key used in JSON reports.
+    /// Returns this outcome's field name in JSON reports.
     pub fn json_key(self) -> &'static str {
         match self {
             Outcome::Ok => "ok",

@@ -181,7 +181,7 @@ fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) 
     if let Some(client_cpu_s) = results.client_cpu_s {
         lines.push(format!(
             "client   {:.2} cores, in {} thread{}; {}",
-            cores(client_cpu_s, results),
+            mean_cores_used(client_cpu_s, results),
             plan.threads,
             if plan.threads == 1 { "" } else { "s" },
             cpu_per_operation(client_cpu_s),
@@ -192,14 +192,18 @@ fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) 
             .servers_cpu_s
             .iter()
             .map(|(pid, cpu_s)| match cpu_s {
-                Some(cpu_s) => format!("{pid}: {:.2} cores", cores(*cpu_s, results)),
+                Some(cpu_s) => format!("{pid}: {:.2} cores", mean_cores_used(*cpu_s, results)),
                 None => format!("{pid}: exited"),
             })
             .collect();
         let total = servers_cpu_s(results).map_or_else(
             || "some processes have exited".to_owned(),
             |total_s| {
-                format!("{:.2} cores; {}", cores(total_s, results), cpu_per_operation(total_s))
+                format!(
+                    "{:.2} cores; {}",
+                    mean_cores_used(total_s, results),
+                    cpu_per_operation(total_s)
+                )
             },
         );
         lines.push(format!("servers  {total} ({})", parts.join(", ")));
@@ -218,7 +222,7 @@ fn servers_cpu_s(results: &BenchResults) -> Option<f64> {
     results.servers_cpu_s.iter().map(|(_, cpu_s)| *cpu_s).sum()
 }
 
-fn cores(cpu_s: f64, results: &BenchResults) -> f64 {
+fn mean_cores_used(cpu_s: f64, results: &BenchResults) -> f64 {
     if results.cpu_window_s > 0.0 { cpu_s / results.cpu_window_s } else { 0.0 }
 }
 
@@ -227,7 +231,7 @@ fn warnings(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> Ve
     let recorder = &results.recorder;
     let mut warnings = Vec::new();
     let client_cores =
-        results.client_cpu_s.map_or(0.0, |client_cpu_s| cores(client_cpu_s, results));
+        results.client_cpu_s.map_or(0.0, |client_cpu_s| mean_cores_used(client_cpu_s, results));
     if client_cores > CLIENT_CPU_WARNING_RATIO * plan.threads as f64 {
         warnings.push(format!(
             "the client was CPU-bound: use --threads {}, or run it on a dedicated machine",
@@ -241,8 +245,8 @@ fn warnings(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> Ve
             plan.servers.len()
         ));
     }
-    let siblings = recorder.operation_count(|outcome| outcome == Outcome::Siblings);
-    if siblings > 0 {
+    let sibling_read_count = recorder.operation_count(|outcome| outcome == Outcome::Siblings);
+    if sibling_read_count > 0 {
         let cause = if plan.blind_write_ratio > 0.0 {
             "as requested by --conflicts"
         } else if !plan.workload.caches_contexts() {
@@ -253,7 +257,7 @@ fn warnings(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> Ve
         };
         warnings.push(format!(
             "{} operations returned unresolved siblings: {cause}",
-            format_thousands(siblings)
+            format_thousands(sibling_read_count)
         ));
     }
     if recorder.retry_after_s > 0 {
@@ -262,11 +266,11 @@ fn warnings(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> Ve
             recorder.retry_after_s
         ));
     }
-    let absent = recorder.operation_count(|outcome| outcome == Outcome::Absent);
-    if absent > 0 {
+    let not_found_count = recorder.operation_count(|outcome| outcome == Outcome::Absent);
+    if not_found_count > 0 {
         warnings.push(format!(
             "{} reads found nothing: check that --keys matches the number of loaded keys",
-            format_thousands(absent)
+            format_thousands(not_found_count)
         ));
     }
     if let Some(schedule) = &results.schedule_stats {
@@ -312,22 +316,22 @@ pub fn format_sample(sample: &IntervalSample) -> String {
 
 /// Formats the result of the load phase as text.
 pub fn format_load_summary(load_summary: &LoadSummary) -> String {
-    let per_second =
-        (load_summary.written + load_summary.reused) as f64 / load_summary.elapsed_s.max(1e-9);
+    let per_second = (load_summary.written_count + load_summary.reused_count) as f64
+        / load_summary.elapsed_s.max(1e-9);
     format!(
         "loaded {} items in {:.1} s ({} per second); {} already existed",
-        format_thousands(load_summary.written),
+        format_thousands(load_summary.written_count),
         load_summary.elapsed_s,
         format_rate(per_second),
-        format_thousands(load_summary.reused)
+        format_thousands(load_summary.reused_count)
     )
 }
 
 /// Formats the result of the load phase as JSON.
 pub fn load_summary_to_json(load_summary: &LoadSummary) -> Value {
     json!({
-        "written": load_summary.written,
-        "there_already": load_summary.reused,
+        "written": load_summary.written_count,
+        "there_already": load_summary.reused_count,
         "seconds": load_summary.elapsed_s,
     })
 }
@@ -403,7 +407,7 @@ fn sample_to_json(sample: &IntervalSample) -> Value {
         .iter()
         .map(|(operation, quantiles)| {
             let stats = json!({
-                "ok": quantiles.record,
+                "ok": quantiles.sample_count,
                 "p50_us": quantiles.p50_us,
                 "p99_us": quantiles.p99_us,
             });
@@ -450,7 +454,7 @@ pub fn to_json(
         json!({
             "processes": processes,
             "cpu_seconds": total_s,
-            "cores": total_s.map(|total_s| cores(total_s, results)),
+            "cores": total_s.map(|total_s| mean_cores_used(total_s, results)),
             "cpu_us_per_operation": total_s.and_then(cpu_us_per_operation),
         })
     });
@@ -473,7 +477,7 @@ pub fn to_json(
         "client": {
             "threads": plan.threads,
             "cpu_seconds": results.client_cpu_s,
-            "cores": results.client_cpu_s.map(|client_cpu_s| cores(client_cpu_s, results)),
+            "cores": results.client_cpu_s.map(|client_cpu_s| mean_cores_used(client_cpu_s, results)),
             "cpu_us_per_operation": results.client_cpu_s.and_then(cpu_us_per_operation),
         },
         "servers": servers,

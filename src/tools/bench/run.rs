@@ -46,7 +46,7 @@ pub struct IntervalSample {
 /// Sample count, median and p99 latency of one operation type.
 #[derive(Clone, Copy, Debug)]
 pub struct LatencyQuantiles {
-    pub record: u64,
+    pub sample_count: u64,
     pub p50_us: u64,
     pub p99_us: u64,
 }
@@ -56,7 +56,7 @@ impl IntervalSample {
         let operations = Operation::ALL.into_iter().filter_map(|operation| {
             let latencies = recorder.latencies_us(operation, Outcome::Ok)?;
             let quantiles = LatencyQuantiles {
-                record: latencies.len(),
+                sample_count: latencies.len(),
                 p50_us: latencies.value_at_quantile(0.5),
                 p99_us: latencies.value_at_quantile(0.99),
             };
@@ -112,12 +112,13 @@ struct RunState {
     deadline_ns: AtomicU64,
     next_insert_key: AtomicU64,
     completed_inserts: Mutex<InsertWatermark>,
-    /// Number of keys available to readers. All keys below it have been inserted.
+    /// Number of items that reads can choose from. The inserts of all keys in `0..item_count` have
+    /// completed.
     item_count: AtomicU64,
     backlog: Backlog,
     /// One latency recorder per worker thread.
     recorders: Vec<Mutex<LatencyRecorder>>,
-    connected: Semaphore,
+    connected_workers: Semaphore,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -136,7 +137,7 @@ impl RunState {
             item_count: AtomicU64::new(plan.key_count),
             backlog: Backlog::new(),
             recorders: (0..plan.threads).map(|_| Mutex::default()).collect(),
-            connected: Semaphore::new(0),
+            connected_workers: Semaphore::new(0),
         })
     }
 
@@ -150,13 +151,13 @@ impl RunState {
     }
 
     /// Drains and merges the samples that all threads have recorded since the last call.
-    fn drain_recorders(&self, spare: &mut LatencyRecorder) -> LatencyRecorder {
+    fn drain_recorders(&self, spare_recorder: &mut LatencyRecorder) -> LatencyRecorder {
         let mut total = LatencyRecorder::default();
         for recorder in &self.recorders {
             // Swap in an empty recorder, so that the worker is not blocked during the merge.
-            std::mem::swap(&mut *lock(recorder), spare);
-            total.merge(spare);
-            spare.clear();
+            std::mem::swap(&mut *lock(recorder), spare_recorder);
+            total.merge(spare_recorder);
+            spare_recorder.clear();
         }
         total
     }
@@ -176,7 +177,7 @@ impl Worker {
     async fn closed_loop(&mut self) {
         while !self.shared.is_past_deadline() {
             let start_ns = self.shared.stopwatch.elapsed_ns();
-            self.step(start_ns).await;
+            self.run_next_operation(start_ns).await;
         }
     }
 
@@ -192,16 +193,16 @@ impl Worker {
                 // Drop requests left over from the warm-up, which would delay the measured ones.
                 continue;
             }
-            self.step(due_ns).await;
+            self.run_next_operation(due_ns).await;
         }
     }
 
     /// Runs the next operation. Latency is measured from `start_ns`, which in an open loop is the
     /// scheduled send time.
-    async fn step(&mut self, start_ns: u64) {
+    async fn run_next_operation(&mut self, start_ns: u64) {
         let items = self.shared.item_count.load(Ordering::Relaxed);
         if self.shared.plan.batch_size > 1 {
-            return self.batch(items, start_ns).await;
+            return self.run_batch(items, start_ns).await;
         }
         let step = self.generator.next(items);
         let reply = match step.operation {
@@ -209,7 +210,7 @@ impl Worker {
             Operation::Update => self.update(step, start_ns).await,
             Operation::Insert => self.insert(start_ns).await,
             Operation::Scan => {
-                let reply = self.client.list(step.key, step.items).await;
+                let reply = self.client.list(step.key, step.scan_length).await;
                 self.record(Operation::Scan, reply.outcome, start_ns, &reply);
                 reply
             }
@@ -224,7 +225,7 @@ impl Worker {
     }
 
     /// Reads or inserts one batch of items.
-    async fn batch(&mut self, items: u64, start_ns: u64) {
+    async fn run_batch(&mut self, items: u64, start_ns: u64) {
         let shared = self.shared.clone();
         let size = shared.plan.batch_size;
         let is_write = shared.plan.workload.has_writes();
@@ -233,7 +234,7 @@ impl Worker {
             let reply = self.client.batch(first..first + size, true).await;
             (Operation::Insert, reply, size)
         } else {
-            // A batch must not contain the same key twice.
+            // Deduplicate the sampled item keys, because a batch must not contain a key twice.
             let keys: BTreeSet<u64> = (0..size).map(|_| self.generator.next(items).key).collect();
             let item_count = keys.len() as u64;
             let reply = self.client.batch(keys.into_iter(), false).await;
@@ -311,7 +312,8 @@ impl Worker {
         match reply.outcome {
             Outcome::Ok if !step.is_blind => self.cache_context(step.key, reply.context.as_ref()),
             Outcome::Ok => {}
-            // The item may have siblings that the cached context does not cover.
+            // Evict the cached causal context after a failed write: the item may have siblings that
+            // the context does not cover.
             _ => lock(&self.contexts).remove(step.key),
         }
         reply
@@ -322,7 +324,8 @@ impl Worker {
         let key = shared.next_insert_key.fetch_add(1, Ordering::Relaxed);
         let reply = self.client.write(key, None).await;
         self.record(Operation::Insert, reply.outcome, start_ns, &reply);
-        // Failed inserts also count as completed, or the watermark would never advance past them.
+        // Mark the insert as completed even if it failed. Otherwise the contiguous range of
+        // readable keys would stop growing at this key.
         let items = lock(&shared.completed_inserts).complete(key);
         shared.item_count.fetch_max(items, Ordering::Relaxed);
         reply
@@ -351,7 +354,7 @@ impl Worker {
 /// deadline.
 fn spawn_workers(
     shared: &Arc<RunState>,
-    started: &watch::Receiver<bool>,
+    start_receiver: &watch::Receiver<bool>,
 ) -> tokio::task::JoinSet<Result<(), BenchError>> {
     let plan = &shared.plan;
     let formatter = Arc::new(KeyFormatter::new(
@@ -363,12 +366,12 @@ fn spawn_workers(
     ));
     let values = ValuePool::new(plan.value_bytes, plan.seed);
     let shared_contexts = Arc::new(Mutex::new(ContextCache::with_slots(plan.context_slots())));
-    let (shared, started) = (shared.clone(), started.clone());
+    let (shared, start_receiver) = (shared.clone(), start_receiver.clone());
     workers::spawn(plan.threads, plan.connections, move |connection_index| {
         let shared = shared.clone();
         let (formatter, values, shared_contexts) =
             (formatter.clone(), values.clone(), shared_contexts.clone());
-        let mut started = started.clone();
+        let mut start_receiver = start_receiver.clone();
         async move {
             let plan = &shared.plan;
             // Mix the seed, so that runs with adjacent seeds do not share per-connection seeds.
@@ -379,10 +382,11 @@ fn spawn_workers(
             } else {
                 Arc::new(Mutex::new(ContextCache::with_slots(plan.context_slots())))
             };
-            let (node, key) = (plan.server(connection_index), plan.authorization.clone());
-            let client = BenchClient::open(node, key, formatter, values, plan.timeout, seed)
-                .await
-                .map_err(|error| BenchError::Unreachable(error.to_string()))?;
+            let (node, authorization) = (plan.server(connection_index), plan.authorization.clone());
+            let client =
+                BenchClient::open(node, authorization, formatter, values, plan.timeout, seed)
+                    .await
+                    .map_err(|error| BenchError::Unreachable(error.to_string()))?;
             let mut worker = Worker {
                 client,
                 generator: WorkloadGenerator::new(
@@ -396,8 +400,8 @@ fn spawn_workers(
                 thread_index: connection_index % plan.threads,
                 shared: shared.clone(),
             };
-            shared.connected.add_permits(1);
-            if started.wait_for(|started| *started).await.is_err() {
+            shared.connected_workers.add_permits(1);
+            if start_receiver.wait_for(|start_receiver| *start_receiver).await.is_err() {
                 // The run was aborted before it started.
                 return Ok(());
             }
@@ -445,8 +449,8 @@ fn cpu_delta_s(begin_s: Option<f64>, end_s: Option<f64>) -> Option<f64> {
 struct SampleCollector {
     total: LatencyRecorder,
     timeline: Vec<IntervalSample>,
-    spare: LatencyRecorder,
-    last_ns: u64,
+    spare_recorder: LatencyRecorder,
+    last_sample_ns: u64,
 }
 
 impl SampleCollector {
@@ -454,8 +458,8 @@ impl SampleCollector {
         SampleCollector {
             total: LatencyRecorder::default(),
             timeline: Vec::new(),
-            spare: LatencyRecorder::default(),
-            last_ns: measure_from_ns,
+            spare_recorder: LatencyRecorder::default(),
+            last_sample_ns: measure_from_ns,
         }
     }
 
@@ -466,11 +470,11 @@ impl SampleCollector {
         min_duration_s: f64,
     ) -> Option<&IntervalSample> {
         let now_ns = shared.stopwatch.elapsed_ns();
-        let recorder = shared.drain_recorders(&mut self.spare);
+        let recorder = shared.drain_recorders(&mut self.spare_recorder);
         self.total.merge(&recorder);
         let seconds = |ns: u64| ns as f64 / NS_PER_SECOND as f64;
-        let duration_s = seconds(now_ns.saturating_sub(self.last_ns));
-        self.last_ns = now_ns;
+        let duration_s = seconds(now_ns.saturating_sub(self.last_sample_ns));
+        self.last_sample_ns = now_ns;
         if duration_s < min_duration_s {
             return None;
         }
@@ -488,8 +492,8 @@ pub async fn run(
     stop: impl Future<Output = ()>,
 ) -> Result<BenchResults, BenchError> {
     let shared = RunState::new(plan);
-    let (start_signal, started) = watch::channel(false);
-    let mut workers = spawn_workers(&shared, &started);
+    let (start_signal, start_receiver) = watch::channel(false);
+    let mut workers = spawn_workers(&shared, &start_receiver);
     let result = measure(&shared, &start_signal, &mut workers, on_progress, stop).await;
     if result.is_err() {
         // Stop the remaining workers, whose results are no longer needed.
@@ -506,7 +510,7 @@ async fn wait_for_connections(
     let connections = u32::try_from(shared.plan.connections).unwrap_or(u32::MAX);
     tokio::select! {
         result = workers::join_all(workers) => result.and(Err(BenchError::NoOperationsStarted)),
-        connected = shared.connected.acquire_many(connections) => {
+        connected = shared.connected_workers.acquire_many(connections) => {
             connected.expect("the semaphore is never closed").forget();
             Ok(())
         }
@@ -547,9 +551,9 @@ async fn measure(
     let ns = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
     let start_ns = shared.stopwatch.elapsed_ns();
     let measure_from_ns = start_ns.saturating_add(ns(plan.warmup));
-    let planned_ns = measure_from_ns.saturating_add(ns(plan.duration));
+    let planned_end_ns = measure_from_ns.saturating_add(ns(plan.duration));
     shared.measure_from_ns.store(measure_from_ns, Ordering::Relaxed);
-    shared.deadline_ns.store(planned_ns, Ordering::Relaxed);
+    shared.deadline_ns.store(planned_end_ns, Ordering::Relaxed);
     start_signal.send_replace(true);
     let pacer = spawn_pacer(shared, start_ns, measure_from_ns);
     let mut cpu_at_start = CpuSnapshot::read(shared);

@@ -51,7 +51,7 @@ impl Operation {
         }
     }
 
-    /// Returns the key used in JSON reports.
+    /// Returns this operation's field name in JSON reports.
     pub fn json_key(self) -> &'static str {
         match self {
             Operation::ReadModifyWrite => "read_modify_write",
@@ -140,8 +140,8 @@ impl Workload {
         self.mix().update > 0.0
     }
 
-    /// Returns true if the workload accesses existing items. Blind writes do, even in an
-    /// insert-only workload.
+    /// Returns true if items must be loaded before the workload runs. Only an insert-only workload
+    /// without blind overwrites needs no items.
     pub fn needs_loaded_items(self, blind_write_ratio: f64) -> bool {
         self.mix().insert < 1.0 || blind_write_ratio > 0.0
     }
@@ -179,7 +179,7 @@ pub struct WorkloadStep {
     /// Key to access. Unused for inserts, which take the next free key.
     pub key: u64,
     /// Number of items to scan, or 1 for other operations.
-    pub items: u64,
+    pub scan_length: u64,
     /// Whether to write without a causal context, which creates a sibling.
     pub is_blind: bool,
 }
@@ -190,7 +190,7 @@ pub struct WorkloadGenerator {
     /// Whether every scan reads `MAX_SCAN_LENGTH` items instead of a random number.
     fixed_scan_length: bool,
     blind_write_ratio: f64,
-    keys: Option<KeySampler>,
+    key_sampler: Option<KeySampler>,
     rng: SeededRng,
 }
 
@@ -208,8 +208,9 @@ impl WorkloadGenerator {
             mix: workload.mix(),
             fixed_scan_length: workload == Workload::List,
             blind_write_ratio,
-            // An insert-only workload may start with no items.
-            keys: (items > 0).then(|| KeySampler::new(distribution, items)),
+            // Create no key sampler if there are no items, which is valid for an insert-only
+            // workload.
+            key_sampler: (items > 0).then(|| KeySampler::new(distribution, items)),
             rng: SeededRng::from_seed(seed),
         }
     }
@@ -235,18 +236,18 @@ impl WorkloadGenerator {
         if is_blind && operation == Operation::Insert {
             operation = Operation::Update;
         }
-        let key = match (&mut self.keys, operation) {
+        let key = match (&mut self.key_sampler, operation) {
             (Some(keys), operation) if operation != Operation::Insert => {
                 keys.sample(items, &mut self.rng)
             }
             _ => 0,
         };
-        let items = match operation {
+        let scan_length = match operation {
             Operation::Scan if self.fixed_scan_length => MAX_SCAN_LENGTH,
             Operation::Scan => 1 + self.rng.next_u64() % MAX_SCAN_LENGTH,
             _ => 1,
         };
-        WorkloadStep { operation, key, items, is_blind }
+        WorkloadStep { operation, key, scan_length, is_blind }
     }
 }
 
@@ -254,7 +255,7 @@ impl WorkloadGenerator {
 /// is still in flight. Memory is bounded by the inserts that complete out of order.
 #[derive(Debug, Default)]
 pub struct InsertWatermark {
-    /// All inserts with a lower key have completed.
+    /// The lowest item key whose insert has not completed yet.
     watermark: u64,
     /// Completed inserts above the watermark.
     out_of_order: BTreeSet<u64>,

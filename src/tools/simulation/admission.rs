@@ -25,7 +25,7 @@ use crate::{SimEvent, Simulation, address};
 const ADMISSION_INTERVAL_MS: u64 = 1_000;
 
 impl Simulation {
-    fn incarnation_of(&self, node: usize) -> ProcessInstance {
+    fn process_instance(&self, node: usize) -> ProcessInstance {
         let sim_node = &self.nodes[node];
         ProcessInstance {
             id: (node as u64) << 32 | sim_node.incarnation,
@@ -36,7 +36,7 @@ impl Simulation {
 
     /// Returns the reply that the peer at `address` would give to an admission query.
     fn query_peer(&self, from: usize, address: &Address) -> QueryOutcome {
-        let Some(&target) = self.by_address.get(address) else {
+        let Some(&target) = self.node_by_address.get(address) else {
             return QueryOutcome::ConnectionRefused;
         };
         let sim_node = &self.nodes[target];
@@ -53,7 +53,7 @@ impl Simulation {
             return QueryOutcome::NoResponse;
         }
         let mut report = machine.peer_report(&self.nodes[from].identity.name);
-        report.life = Some(self.incarnation_of(target));
+        report.life = Some(self.process_instance(target));
         QueryOutcome::Report(Box::new(report))
     }
 
@@ -85,8 +85,8 @@ impl Simulation {
     ) -> AdmissionCheck<'a> {
         AdmissionCheck {
             identity,
-            process: self.incarnation_of(node),
-            stored: prior_state,
+            process: self.process_instance(node),
+            stored_identity: prior_state,
             is_forked: false,
             is_standalone: self.machine(node).is_some_and(Machine::has_strict_groups),
             tombstone_grace_us: self.settings.repair.tombstone_grace_ms.saturating_mul(1_000),
@@ -114,7 +114,8 @@ impl Simulation {
     /// `None` if the node is rejected or must wait. A waiting node retries later.
     pub(super) fn admit(&mut self, node: usize) -> Option<Option<MembershipRecord>> {
         if self.nodes[node].disk.full {
-            // The server exits if it cannot persist its new incarnation, and is restarted.
+            // Retry the start later: a real server exits if a full disk prevents it from persisting
+            // its new incarnation number, and is then restarted.
             let incarnation = self.nodes[node].incarnation;
             self.schedule(ADMISSION_INTERVAL_MS, SimEvent::RetryAdmission { node, incarnation });
             return None;
@@ -133,8 +134,8 @@ impl Simulation {
                 if let Some(persisted) = persisted.as_mut().filter(|_| is_stale) {
                     persisted.mark_data_lost();
                 }
-                // If a full disk explains the stale state, keep the strict data: Raft acknowledged
-                // nothing while the disk was full.
+                // Discard a stale node's Raft data, unless a full disk explains the staleness: Raft
+                // acknowledged nothing while the disk was full.
                 if is_stale && !self.nodes[node].disk.was_full {
                     self.reset_strict_store(node);
                 }
@@ -171,7 +172,8 @@ impl Simulation {
                 if matches!(fault, MembershipFault::Removed)
                     && self.nodes[node].role == NodeRole::Leaving
                 {
-                    // The node had left the cluster but lost power before persisting that.
+                    // Mark the node as removed: it had left the cluster, but lost power before
+                    // persisting its departure.
                     self.nodes[node].role = NodeRole::Removed;
                 }
                 None
@@ -180,8 +182,9 @@ impl Simulation {
         }
     }
 
-    /// Persists a starting node's incarnation before any peer learns it, as the server does.
-    /// Otherwise the next start would mistake the directory for an old copy.
+    /// Persists a starting node's incarnation number before gossiping it, as the server does.
+    /// Otherwise, at the next start, peers would know a higher number and the data directory would
+    /// look rolled back.
     pub(super) fn persist_incarnation(&mut self, node: usize) {
         let Some(machine) = self.machine(node) else {
             return;
@@ -204,7 +207,8 @@ impl Simulation {
         }
     }
 
-    /// Repeats the admission check of a running node, and stops or wipes the node if it fails.
+    /// Repeats the admission check of a running node. Stops the node if it is rejected, or wipes
+    /// and restarts it if it must join another cluster.
     pub(super) fn recheck_admission(&mut self, node: usize) {
         let uptime_ms = self.now_ms - self.nodes[node].started_ms;
         if !self.rechecks_admission || !uptime_ms.is_multiple_of(ADMISSION_INTERVAL_MS) {
@@ -286,11 +290,11 @@ mod tests {
     use crate::{FAST_REPAIR, RAW_TABLE, SimSettings};
 
     const KEY: &[u8] = b"key";
-    /// Longer than both `reap_after` and a heartbeat lease.
+    /// A wait that exceeds both the tombstone grace period and the heartbeat lease.
     const LONG_WAIT_MS: u64 = 2 * FAST_REPAIR.tombstone_grace_ms;
 
-    /// Returns a cluster in which only n0 has an acknowledged write. Its reads fail, so that it
-    /// cannot replicate the write.
+    /// Returns a cluster in which only node n0 stores an acknowledged write. Disk reads on n0 fail,
+    /// so that n0 cannot replicate the write.
     fn cluster_with_unreplicated_write() -> Simulation {
         let settings = SimSettings {
             repair: FAST_REPAIR,
@@ -341,7 +345,8 @@ mod tests {
         assert_eq!(replicas_after_restart(sim), 3);
     }
 
-    /// Pins a limit that `docs/guarantees.md` documents.
+    /// Tests a limitation documented in `docs/guarantees.md`: a node discards its data if its disk
+    /// was full for longer than the tombstone grace period.
     #[test]
     fn data_is_discarded_after_disk_full_longer_than_gc_grace() {
         let mut sim = cluster_with_unreplicated_write();

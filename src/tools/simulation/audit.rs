@@ -8,40 +8,43 @@ use kinfold_causality::dot::Dot;
 use kinfold_causality::id::ItemKey;
 
 /// Identifies a change log by store incarnation (the log id in cursors) and database file.
-type LogFile = (u64, u32);
+type ChangeLogId = (u64, u32);
 
 /// Store-internal events that clients cannot observe. Memory use grows with the length of the run.
 #[derive(Debug, Default)]
 pub(super) struct StoreAudit {
     /// Creation time of each client write's dot.
     dot_created_ms: BTreeMap<Dot, u64>,
-    /// Values written by a coordinator whose estimate of cluster time was behind.
+    /// Values written by a coordinator whose estimate of cluster time was behind the true time.
     slow_clock_values: BTreeSet<Bytes>,
     /// The highest sequence number that each change log ever assigned, across rollbacks.
-    highest_sequences: BTreeMap<LogFile, u64>,
+    highest_sequences: BTreeMap<ChangeLogId, u64>,
     /// Change logs whose node last started with its clock behind the log's highest sequence number.
-    started_behind: BTreeSet<LogFile>,
-    /// Items whose change got a non-increasing sequence number from a log in `started_behind`.
-    reused_sequences: BTreeSet<ItemKey>,
+    logs_with_slow_clock: BTreeSet<ChangeLogId>,
+    /// Items whose change got an already used sequence number, because the change log's node
+    /// restarted with a slow clock.
+    items_with_reused_sequence: BTreeSet<ItemKey>,
 }
 
 impl StoreAudit {
-    /// Records that a store executed a write, or recognised a retry of it, under this dot.
+    /// Records when a store first executed the client write identified by `dot`. Retries keep the
+    /// first time.
     pub fn record_write(&mut self, dot: Dot, now_ms: u64) {
         self.dot_created_ms.entry(dot).or_insert(now_ms);
     }
 
-    /// Returns whether a dot was minted at or after this time.
-    pub fn is_minted_since(&self, dot: Dot, since_ms: u64) -> bool {
+    /// Returns true if the write identified by `dot` was first executed at or after `since_ms`.
+    pub fn was_dot_created_since(&self, dot: Dot, since_ms: u64) -> bool {
         self.dot_created_ms.get(&dot).is_some_and(|ms| *ms >= since_ms)
     }
 
-    /// Records that a coordinator whose cluster clock was behind wrote this value.
+    /// Records that this value was written by a coordinator whose clock was behind the true time.
     pub fn record_slow_clock(&mut self, value: Bytes) {
         self.slow_clock_values.insert(value);
     }
 
-    /// Returns whether a coordinator whose cluster clock was behind wrote this value.
+    /// Returns true if this value was written by a coordinator whose clock was behind the true
+    /// time.
     pub fn had_slow_clock(&self, value: &Bytes) -> bool {
         self.slow_clock_values.contains(value)
     }
@@ -51,26 +54,27 @@ impl StoreAudit {
         let files = (incarnation, 0)..=(incarnation, u32::MAX);
         for (log, highest) in self.highest_sequences.range(files) {
             if now_us < *highest {
-                self.started_behind.insert(*log);
+                self.logs_with_slow_clock.insert(*log);
             } else {
-                self.started_behind.remove(log);
+                self.logs_with_slow_clock.remove(log);
             }
         }
     }
 
     /// Records that a change log assigned a sequence number to a change of an item.
-    pub fn record_change(&mut self, log: LogFile, sequence: u64, key: &ItemKey) {
+    pub fn record_change(&mut self, log: ChangeLogId, sequence: u64, key: &ItemKey) {
         let highest = self.highest_sequences.entry(log).or_default();
-        if sequence <= *highest && self.started_behind.contains(&log) {
-            self.reused_sequences.insert(key.clone());
+        if sequence <= *highest && self.logs_with_slow_clock.contains(&log) {
+            self.items_with_reused_sequence.insert(key.clone());
         }
         *highest = sequence.max(*highest);
     }
 
-    /// Returns whether a change of this item got a sequence number that readers may have passed,
-    /// because a node restarted on a rolled-back disk with a clock that was behind.
+    /// Returns true if change feed readers may have skipped a change of this item. That happens
+    /// when a node restarts with a rolled-back disk and a slow clock, and so reuses sequence
+    /// numbers.
     pub fn has_reused_sequence(&self, key: &ItemKey) -> bool {
-        self.reused_sequences.contains(key)
+        self.items_with_reused_sequence.contains(key)
     }
 }
 

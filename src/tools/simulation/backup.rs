@@ -52,7 +52,7 @@ impl BackupClient {
     /// Checks the pending page if it has arrived, then requests the next one.
     pub fn step(&mut self, sim: &mut Simulation, plan: &SimulationPlan, items: &[ItemHistory]) {
         if let Some((id, scan, sent_at_ms)) = self.pending_request.take() {
-            match sim.pages.remove(&id) {
+            match sim.scan_responses.remove(&id) {
                 // Wait only until a timeout, because a crashed node never responds.
                 None if sim.now_ms < sent_at_ms + 2 * scan.timeout_ms => {
                     self.pending_request = Some((id, scan, sent_at_ms));
@@ -99,8 +99,8 @@ impl BackupClient {
         self.pending_request = Some((id, scan, sim.now_ms));
     }
 
-    /// Restores the latest backup into a new table of the healed cluster and checks that they are
-    /// equal.
+    /// Restores the latest backup into a new table of the healed cluster, and checks that the table
+    /// equals the backup.
     pub fn check(
         mut self,
         sim: &mut Simulation,
@@ -166,8 +166,8 @@ impl BackupClient {
     }
 }
 
-/// Creates the target table of the restore. Returns false if it does not reach all running nodes in
-/// time.
+/// Creates the target table of the restore. Returns false if the table definition does not reach
+/// all running nodes in time.
 fn create_restore_table(sim: &mut Simulation) -> bool {
     let change = CatalogChange::SetTable {
         name: RESTORED_TABLE.into(),
@@ -188,14 +188,14 @@ fn create_restore_table(sim: &mut Simulation) -> bool {
 /// Sends a request for `key` to the restored table and waits. Returns `None` on timeout.
 fn request_restored_item(
     sim: &mut Simulation,
-    choice: usize,
+    member_index: usize,
     key: &ItemKey,
-    request: impl FnOnce(ItemRequest) -> ItemRequest,
+    customize_request: impl FnOnce(ItemRequest) -> ItemRequest,
 ) -> Option<Response> {
     let members = sim.members();
     let (_, partition_key, _) = key.parts();
-    let node = members[choice % members.len()];
-    let id = sim.send_request(node, RESTORED_TABLE, &partition_key, request);
+    let node = members[member_index % members.len()];
+    let id = sim.send_request(node, RESTORED_TABLE, &partition_key, customize_request);
     sim.run_until(STEP_TIMEOUT_MS, |sim| sim.responses.contains_key(&id));
     sim.responses.remove(&id)
 }
@@ -215,11 +215,12 @@ mod tests {
         for seed in 0..SEED_COUNT {
             let mut plan = SimulationPlan::from_seed(seed, Tempo::Hectic);
             plan.runs_backups = true;
-            // Version 0.1 nodes do not support scans, and other tests cover expiry during a backup.
+            // Disable mixed versions and TTLs: version 0.1 nodes do not support scans, and other
+            // tests cover expiry during a backup.
             plan.settings.mixed_versions = false;
             plan.uses_ttl = false;
-            // With late retries, the history cannot determine which attempt a backup should
-            // contain.
+            // Disable delayed client retries: the checker could not tell which attempt of a write a
+            // backup should contain.
             plan.late_retries = false;
             assert_eq!(run_seed(seed, plan).violation, None, "seed {seed}, {}", plan.faults);
         }

@@ -70,15 +70,15 @@ impl FeedConsumer {
     /// Applies the pending response and polls again. Returns the number of changes received, or
     /// `None` if there was no response or the chosen node is down.
     pub fn step(&mut self, sim: &mut Simulation) -> Option<usize> {
-        let mut received = None;
+        let mut received_count = None;
         if let Some((id, sent_at_ms)) = self.pending_request.take() {
-            match sim.changes.remove(&id) {
+            match sim.change_feed_responses.remove(&id) {
                 // Wait only until a timeout, because a crashed node never responds.
                 None if sim.now_ms < sent_at_ms + REQUEST_TIMEOUT_MS => {
                     self.pending_request = Some((id, sent_at_ms));
                     return None;
                 }
-                Some(Ok(changes)) => received = Some(self.apply_changes(changes)),
+                Some(Ok(changes)) => received_count = Some(self.apply_changes(changes)),
                 Some(Err(Rejection::CursorExpired)) => self.cursor_expired = true,
                 // Retry on a random node.
                 Some(Err(_)) | None => {}
@@ -95,7 +95,7 @@ impl FeedConsumer {
         };
         let id = sim.request_changes(node, query);
         self.pending_request = Some((id, sim.now_ms));
-        received
+        received_count
     }
 
     fn apply_changes(&mut self, changes: ChangeFeedPage) -> usize {
@@ -103,8 +103,8 @@ impl FeedConsumer {
         for item in changes.items {
             let (state, context) = match item.response {
                 Response::Absent { context } => (None, context.unwrap_or_default()),
-                Response::Value(value) => (Some(item.state), value.context),
-                Response::Siblings { set, .. } => (Some(item.state), set.context().clone()),
+                Response::Value(value) => (Some(item.state_hash), value.context),
+                Response::Siblings { set, .. } => (Some(item.state_hash), set.context().clone()),
                 other => unreachable!("a change feed returned {other:?}"),
             };
             self.mirror.insert(item.key, (state, context));
@@ -158,23 +158,24 @@ impl FeedConsumer {
             let set = sim.stored_state(node.unwrap_or_default(), self.table, &history.key);
             let exists = !set.is_absent() && !set.is_expired(sim.true_time_us());
             let stored = exists.then(|| set.hash());
-            let (mirrored, seen) = self.mirror.remove(&history.item).unwrap_or_default();
-            if mirrored == stored {
+            let (mirrored_hash, reader_context) =
+                self.mirror.remove(&history.item).unwrap_or_default();
+            if mirrored_hash == stored {
                 continue;
             }
-            let exemption = if plan.may_lose_data() && saw_lost_write(&seen, &set) {
+            let exemption = if plan.may_lose_data() && saw_lost_write(&reader_context, &set) {
                 Exemption::FeedSawLostWrite
             } else if sim.audit.has_reused_sequence(&history.item) {
                 Exemption::FeedSequenceReused
             } else {
                 let message = format!(
-                    "a change feed reader has {mirrored:?} of {} with {seen:?}, but {stored:?} is \
+                    "a change feed reader has {mirrored_hash:?} of {} with {reader_context:?}, but {stored:?} is \
                      stored: {set:?}",
                     history.name()
                 );
                 return Err(violation(sim, Some(&history.item), message));
             };
-            sim.coverage.exempt(exemption);
+            sim.coverage.record_exemption(exemption);
         }
         self.check_failover(sim, plan)
     }
@@ -190,8 +191,8 @@ impl FeedConsumer {
         if plan.settings.repair == NO_REPAIR || sim.members().len() < 3 {
             return Ok(());
         }
-        // Let anti-entropy confirm that the primaries are in sync, which maps positions between
-        // their change logs.
+        // Wait for anti-entropy to find the replicas in sync. Only then can a cursor position be
+        // translated from one replica's change log to another's.
         sim.run(3 * repair_settings.anti_entropy_interval_ms);
         self.catch_up(sim);
         let source = self.cursor.iter().flat_map(|cursor| &cursor.sources).next();
@@ -203,19 +204,19 @@ impl FeedConsumer {
         sim.coverage.record(Check::ChangeFeedFailover);
         sim.crash(node);
         let deadline_ms = sim.now_ms + CATCH_UP_TIMEOUT_MS;
-        let mut received = None;
-        while received.is_none() && sim.now_ms < deadline_ms && !self.cursor_expired {
-            received = self.step(sim);
+        let mut received_count = None;
+        while received_count.is_none() && sim.now_ms < deadline_ms && !self.cursor_expired {
+            received_count = self.step(sim);
             sim.run(sim.settings.tick_ms);
         }
-        match received {
+        match received_count {
             Some(0) => Ok(()),
-            received => Err(Violation {
+            received_count => Err(Violation {
                 invariant: 1,
                 item: None,
                 at_ms: sim.now_ms,
                 message: format!(
-                    "expected no changes after a failover, but the reader got {received:?}"
+                    "expected no changes after a failover, but the reader got {received_count:?}"
                 ),
             }),
         }
@@ -224,7 +225,7 @@ impl FeedConsumer {
 
 /// Returns whether a reader is strictly ahead of the table: it saw every stored write, and also one
 /// that no replica has any more.
-fn saw_lost_write(seen: &Context, stored: &SiblingSet) -> bool {
+fn saw_lost_write(reader_context: &Context, stored: &SiblingSet) -> bool {
     let covers = |context: &Context, other: &Context| {
         let mut writers = other.iter().filter(|(actor, _)| !is_idempotency_key(*actor));
         writers.all(|(actor, counters)| {
@@ -232,14 +233,14 @@ fn saw_lost_write(seen: &Context, stored: &SiblingSet) -> bool {
             dots.filter(|dot| other.covers(*dot)).all(|dot| context.covers(dot))
         })
     };
-    covers(seen, stored.context()) && !covers(stored.context(), seen)
+    covers(reader_context, stored.context()) && !covers(stored.context(), reader_context)
 }
 
 impl Simulation {
     /// Sends a change feed request to a node.
     fn request_changes(&mut self, node: usize, query: ChangeFeedRequest) -> RequestId {
-        self.next_request += 1;
-        let request = RequestId(self.next_request);
+        self.last_request_id += 1;
+        let request = RequestId(self.last_request_id);
         self.step(node, Input::Changes { request, params: query });
         request
     }
@@ -258,7 +259,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// Returns the state after one write at each of these nodes.
-    fn written_at(nodes: &[u64]) -> SiblingSet {
+    fn state_after_writes_at(nodes: &[u64]) -> SiblingSet {
         let mut set = SiblingSet::new();
         for &node in nodes {
             let (node, epoch) = (NodeId(node), Epoch(1));
@@ -271,8 +272,11 @@ pub(crate) mod tests {
 
     #[test]
     fn lost_write_does_not_excuse_a_missed_one() {
-        let is_exempt = |seen: &[u64], stored: &[u64]| {
-            saw_lost_write(written_at(seen).context(), &written_at(stored))
+        let is_exempt = |reader_context: &[u64], stored: &[u64]| {
+            saw_lost_write(
+                state_after_writes_at(reader_context).context(),
+                &state_after_writes_at(stored),
+            )
         };
         assert!(is_exempt(&[1], &[]));
         assert!(is_exempt(&[1, 2], &[1]));

@@ -39,7 +39,7 @@ const MAX_ACTORS: usize = DEFAULT_MAX_ACTORS as usize;
 
 /// Returns whether a Raft member may have lost votes or log entries without detecting it.
 pub(super) fn raft_state_may_be_lost(run: &WorkloadRun) -> bool {
-    let was_injected = |kind| run.nemesis.counts.contains_key(kind);
+    let was_injected = |kind| run.nemesis.fault_counts.contains_key(kind);
     SILENT_ROLLBACK_FAULTS.iter().any(was_injected)
 }
 
@@ -73,8 +73,8 @@ pub(super) fn wait_for_convergence(
         let message = format!("{} hints were not delivered", sim.pending_hints());
         return Err(violation(sim, 2, message));
     }
-    let replicated = sim.wait_for_full_replication(raft_state_lost);
-    replicated.map_err(|message| violation(sim, 0, message))?;
+    let replication_result = sim.wait_for_full_replication(raft_state_lost);
+    replication_result.map_err(|message| violation(sim, 0, message))?;
     // Disable tombstone GC from here on, because it would remove state that the checks need.
     let repair_settings = sim.settings.repair;
     sim.set_repair_settings(RepairSettings {
@@ -247,7 +247,7 @@ pub fn check(run: &mut WorkloadRun) -> Result<(), Violation> {
         return Err(violation(run, 6, None, message));
     }
     check_strict(run)?;
-    if let Some(backup) = run.backup.take() {
+    if let Some(backup) = run.backup_client.take() {
         backup.check(&mut run.sim, &run.plan, &run.items)?;
     }
     if let Some(consumer) = run.change_consumer.take() {
@@ -259,10 +259,10 @@ pub fn check(run: &mut WorkloadRun) -> Result<(), Violation> {
     }
 }
 
-/// Checks the guarantees of the strict table, if the run has one, except those that the injected
-/// faults void.
+/// Checks the guarantees of the strict (Raft) table, if the run has one. Skips guarantees that do
+/// not hold under the injected faults.
 fn check_strict(run: &mut WorkloadRun) -> Result<(), Violation> {
-    let counts = &run.nemesis.counts;
+    let counts = &run.nemesis.fault_counts;
     let any_injected = |kinds: &[FaultKind]| kinds.iter().any(|kind| counts.contains_key(kind));
     let expect_linearizable = !raft_state_may_be_lost(run);
     if run.sim.strict_store_resets > 0
@@ -274,7 +274,7 @@ fn check_strict(run: &mut WorkloadRun) -> Result<(), Violation> {
     }
     let has_clock_faults = any_injected(&[FaultKind::ClockStep, FaultKind::ClockDrift]);
     let clocks_are_accurate = !has_clock_faults || run.plan.settings.max_wrong_clocks == 1;
-    match &mut run.strict {
+    match &mut run.strict_clients {
         Some(clients) => clients.check(&mut run.sim, expect_linearizable, clocks_are_accurate),
         None => Ok(()),
     }
@@ -289,13 +289,13 @@ fn check_register(
     set: &SiblingSet,
     may_be_truncated: bool,
 ) -> CheckResult {
-    let mut visible = BTreeMap::new();
+    let mut visible_dots = BTreeMap::new();
     for (dot, version) in set.siblings() {
         let Some(value) = &version.value else {
             continue;
         };
         match history.write_index_of(value) {
-            Some(write_index) => visible.insert(write_index, dot),
+            Some(write_index) => visible_dots.insert(write_index, dot),
             None => return Err((4, format!("no client wrote {}", value.escape_ascii()))),
         };
     }
@@ -316,7 +316,7 @@ fn check_register(
             write.acknowledged && write.must_survive && write.is_definitely_live(sim.now_ms);
         if must_be_durable && !maybe_superseded.contains(write_index) {
             sim.coverage.record(Check::Durability);
-            if !visible.contains_key(&write_index) {
+            if !visible_dots.contains_key(&write_index) {
                 let message = format!("the acknowledged write {value} is lost: {set:?}");
                 return Err((1, message));
             }
@@ -325,23 +325,28 @@ fn check_register(
             continue;
         }
         sim.coverage.record(Check::Superseded);
-        let Some(&dot) = visible.get(&write_index) else {
+        let Some(&dot) = visible_dots.get(&write_index) else {
             continue;
         };
-        // `docs/guarantees.md` documents this limit: the retry was executed as a new write.
+        // Tolerate the superseded value only if a retry reached new primaries after its idempotency
+        // key was evicted, and so ran as a new write. `docs/guarantees.md` documents this
+        // limitation.
         let retry = retry_that_created(sim, write, dot);
-        if !(retry.is_some_and(|retry| retry.has_new_primaries) && has_evicted_keys(set)) {
+        if !(retry.is_some_and(|retry| retry.has_new_primaries)
+            && may_have_evicted_idempotency_keys(set))
+        {
             return Err((3, format!("the superseded write {value} is back: {set:?}")));
         }
-        sim.coverage.exempt(Exemption::RetryAtNewPrimaries);
+        sim.coverage.record_exemption(Exemption::RetryAtNewPrimaries);
     }
     Ok(())
 }
 
-/// Returns the write's late retry if it created the version with this dot, otherwise `None`.
+/// Returns the client's delayed retry of `write` if that retry created the sibling identified by
+/// `dot`, otherwise `None`.
 fn retry_that_created(sim: &Simulation, write: &ClientWrite, dot: Dot) -> Option<LateRetry> {
     let retry = write.late_retry;
-    retry.filter(|retry| sim.audit.is_minted_since(dot, retry.sent_ms))
+    retry.filter(|retry| sim.audit.was_dot_created_since(dot, retry.sent_ms))
 }
 
 /// Checks that values that expired before the item was recreated do not reappear (invariant 3).
@@ -350,7 +355,7 @@ fn check_no_resurrection(
     history: &ItemHistory,
     set: &SiblingSet,
 ) -> CheckResult {
-    let Some(recreation) = expiry::last_recreation(&sim.audit, history) else {
+    let Some(recreation_index) = expiry::last_recreation(&sim.audit, history) else {
         return Ok(());
     };
     sim.coverage.record(Check::TtlNoResurrection);
@@ -358,9 +363,11 @@ fn check_no_resurrection(
         let Some(value) = &version.value else {
             continue;
         };
-        let earlier = history.write_index_of(value).filter(|write| *write < recreation);
-        // If only the late retry was executed, the write effectively happened after the recreation.
-        if earlier
+        let earlier_write_index =
+            history.write_index_of(value).filter(|write| *write < recreation_index);
+        // Report a value written before the item was recreated, unless a delayed retry stored it:
+        // such a write took effect after the recreation.
+        if earlier_write_index
             .is_some_and(|index| retry_that_created(sim, &history.writes[index], dot).is_none())
         {
             let value = value.escape_ascii();
@@ -424,14 +431,15 @@ fn check_counter(run: &mut WorkloadRun, item: usize) -> CheckResult {
     }
 }
 
-/// Returns true if `dot` stands for an idempotency key that newer keys may have evicted from the
-/// context.
+/// Returns true if `dot` represents an idempotency key and the item's causal context is full, so
+/// that this idempotency key may have been evicted.
 fn may_be_evicted(dot: Dot, set: &SiblingSet) -> bool {
-    is_idempotency_key(dot.actor) && has_evicted_keys(set)
+    is_idempotency_key(dot.actor) && may_have_evicted_idempotency_keys(set)
 }
 
-/// Returns whether an item's context is full of idempotency keys, so that it may have dropped some.
-fn has_evicted_keys(set: &SiblingSet) -> bool {
+/// Returns true if an item's causal context holds the maximum number of idempotency keys, so that
+/// the oldest may have been evicted.
+fn may_have_evicted_idempotency_keys(set: &SiblingSet) -> bool {
     let keys = set.context().iter().filter(|(actor, _)| is_idempotency_key(*actor));
     keys.count() >= MAX_IDEMPOTENCY_KEYS
 }
@@ -462,7 +470,7 @@ pub(super) fn check_read(
         for quorum_write in
             strict.filter(|quorum_write| plan.guarantees_quorum_reads(quorum_write.w))
         {
-            let value = history.writes[quorum_write.write].value.as_ref();
+            let value = history.writes[quorum_write.write_index].value.as_ref();
             let dot = value.and_then(|value| sim.dot_by_value.get(value)).copied();
             let Some(dot) = dot.filter(|dot| !may_be_evicted(*dot, set)) else {
                 continue;
@@ -499,11 +507,11 @@ pub(super) fn check_absent_read(
         return;
     }
     sim.coverage.record(Check::AbsentReads);
-    let fully_acked = history
+    let fully_acked_write = history
         .quorum_writes
         .iter()
         .find(|quorum_write| quorum_write.w == n && quorum_write.acked_at_ms < sent_at_ms);
-    if let Some(quorum_write) = fully_acked {
+    if let Some(quorum_write) = fully_acked_write {
         let at_ms = quorum_write.acked_at_ms;
         sim.report_violation(8, Some(&history.item), || {
             format!(

@@ -38,8 +38,8 @@ impl WriteDeadlines {
 
     /// Returns how far a write is past its deadline and grace period, or `None` if it is on time or
     /// unknown.
-    fn overdue_ms(&self, draft: &ClientWrite, now_ms: u64) -> Option<u64> {
-        let deadline_ms = self.deadline_by_value.get(draft.value.as_ref()?)?;
+    fn overdue_ms(&self, write: &ClientWrite, now_ms: u64) -> Option<u64> {
+        let deadline_ms = self.deadline_by_value.get(write.value.as_ref()?)?;
         now_ms.checked_sub(deadline_ms + DEADLINE_GRACE_MS)
     }
 }
@@ -54,8 +54,8 @@ impl Simulation {
         key: &[u8],
         request: impl FnOnce(ItemRequest) -> ItemRequest,
     ) -> RequestId {
-        self.next_request += 1;
-        let id = RequestId(self.next_request);
+        self.last_request_id += 1;
+        let id = RequestId(self.last_request_id);
         let Some(machine) = &self.nodes[node].machine else {
             // The node is down, so the request never gets a response.
             return id;

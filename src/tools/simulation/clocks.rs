@@ -14,7 +14,8 @@ pub(super) const START_TIME_US: u64 = 1_000_000_000_000_000;
 pub(super) struct NodeClock {
     /// Offset of the wall clock from true time, in microseconds.
     pub offset_us: i64,
-    /// Rate at which both clocks run fast, in parts per million. Constant during a run.
+    /// Rate at which the node's wall clock and monotonic clock run fast, in parts per million.
+    /// Constant during a run.
     pub drift_ppm: u32,
 }
 

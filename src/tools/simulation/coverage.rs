@@ -1,8 +1,9 @@
-//! Records which checks a run evaluated, and which exemptions it needed.
+//! Records which invariant checks a simulation run evaluated, and which failures it waived as
+//! documented limitations (exemptions).
 //!
-//! Most checks apply only under some plans, and some faults switch them off. A check is recorded at
-//! the point where it compares something, so a set of seeds in which it never could have failed
-//! shows a count of zero.
+//! Most checks apply only to some configurations, and some faults disable them. A check is recorded
+//! only when it actually compares values, so a count of zero means that the check could not have
+//! failed.
 
 use std::collections::BTreeMap;
 
@@ -131,7 +132,8 @@ impl Exemption {
     }
 }
 
-/// The number of runs that evaluated each check, and that needed each exemption.
+/// Counts, across simulation runs, how often each invariant check was evaluated and each documented
+/// limitation excused a failure.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Coverage {
     checks: BTreeMap<Check, u64>,
@@ -144,8 +146,9 @@ impl Coverage {
         self.checks.insert(check, 1);
     }
 
-    /// Records that the current run needed an exemption. Repeated calls count once.
-    pub(super) fn exempt(&mut self, exemption: Exemption) {
+    /// Records that the current run waived a failed check because of this documented limitation.
+    /// Repeated calls count once.
+    pub(super) fn record_exemption(&mut self, exemption: Exemption) {
         self.exemptions.insert(exemption, 1);
     }
 
@@ -160,24 +163,25 @@ impl Coverage {
     }
 
     /// Returns the number of runs that evaluated a check.
-    pub fn runs(&self, check: Check) -> u64 {
+    pub fn run_count(&self, check: Check) -> u64 {
         self.checks.get(&check).copied().unwrap_or_default()
     }
 
     /// Returns the name and run count of every check, including those that never ran.
     pub fn checks(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let checks = Check::ALL.into_iter();
-        checks.map(|check| (check.name(), self.runs(check)))
+        checks.map(|check| (check.name(), self.run_count(check)))
     }
 
-    /// Returns the name and run count of every exemption that was needed.
+    /// Returns the name of each documented limitation that excused a failed check, with the number
+    /// of runs affected.
     pub fn exemptions(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let exemptions = self.exemptions.iter();
         exemptions.map(|(exemption, runs)| (exemption.name(), *runs))
     }
 
     /// Returns the names of the checks that no run evaluated.
-    pub fn never_ran(&self) -> Vec<&'static str> {
+    pub fn unevaluated_checks(&self) -> Vec<&'static str> {
         let missing = self.checks().filter(|(_, runs)| *runs == 0);
         missing.map(|(name, _)| name).collect()
     }
@@ -204,8 +208,8 @@ mod tests {
         let mut total = Coverage::default();
         total.merge(&run);
         total.merge(&run);
-        assert_eq!(total.runs(Check::Lists), 2);
-        let missing = total.never_ran();
+        assert_eq!(total.run_count(Check::Lists), 2);
+        let missing = total.unevaluated_checks();
         assert_eq!(missing.len(), Check::ALL.len() - 1);
         assert!(missing.contains(&"linearizability") && !missing.contains(&"lists"));
     }

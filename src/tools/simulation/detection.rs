@@ -11,8 +11,8 @@ use crate::Simulation;
 
 /// The longest process pause that must not trigger the failure detector.
 pub const TOLERATED_PAUSE_MS: u64 = 2_000;
-/// How long after a fault a wrong suspicion is still attributed to it, since the detector reacts
-/// only after several seconds of silence.
+/// Period after a fault during which marking a live node as down is not counted as a false
+/// positive. The failure detector reacts only after several seconds of silence.
 pub const FAULT_GRACE_MS: u64 = 8_000;
 
 /// Failure detector statistics of one or more runs.
@@ -23,7 +23,7 @@ pub struct FailureDetectorStats {
     /// Detection latency of hosts that stopped responding without resetting their connections.
     pub silent_detection_ms: Vec<u64>,
     /// Number of times that a live node was marked down because a fault isolated or slowed it.
-    pub excused_suspicions: u64,
+    pub fault_induced_suspicions: u64,
     /// Number of times that a healthy node was marked down.
     pub false_positives: u64,
     /// Number of injected pauses that the detector should tolerate.
@@ -46,7 +46,7 @@ impl FailureDetectorStats {
     pub fn merge(&mut self, other: &FailureDetectorStats) {
         self.kill_detection_ms.extend(&other.kill_detection_ms);
         self.silent_detection_ms.extend(&other.silent_detection_ms);
-        self.excused_suspicions += other.excused_suspicions;
+        self.fault_induced_suspicions += other.fault_induced_suspicions;
         self.false_positives += other.false_positives;
         self.short_pauses += other.short_pauses;
     }
@@ -64,7 +64,7 @@ impl Simulation {
     /// Records that a fault affects the link between two nodes.
     pub(super) fn record_link_fault(&mut self, a: usize, b: usize) {
         let link = (a.min(b), a.max(b));
-        self.detection.last_fault_ms.insert(link, self.now_ms);
+        self.failure_detector_stats.last_fault_ms.insert(link, self.now_ms);
     }
 
     /// Records that a fault affects all links of a node.
@@ -89,7 +89,7 @@ impl Simulation {
         let liveness_views: Vec<bool> =
             self.nodes.iter().map(|other| machine.is_up(other.identity.node)).collect();
         for (peer, is_up) in liveness_views.into_iter().enumerate() {
-            let was_up = self.detection.liveness_views.insert((observer, peer), is_up);
+            let was_up = self.failure_detector_stats.liveness_views.insert((observer, peer), is_up);
             if was_up == Some(true) && !is_up {
                 self.classify_suspicion(observer, peer);
             }
@@ -104,37 +104,37 @@ impl Simulation {
         };
         let has_active_fault = is_paused(observer)
             || is_paused(peer)
-            || self.network.extra_loss > 0
+            || self.network.extra_loss_percent > 0
             || self.network.delay_max_ms.is_some()
             || self.network.is_blocked(observer, peer)
             || self.network.is_blocked(peer, observer)
             || self.slowdown(observer) > 1
             || self.slowdown(peer) > 1;
         let link = (observer.min(peer), observer.max(peer));
-        let last_fault_ms = self.detection.last_fault_ms.get(&link).copied();
-        let excused = has_active_fault
+        let last_fault_ms = self.failure_detector_stats.last_fault_ms.get(&link).copied();
+        let is_fault_induced = has_active_fault
             || last_fault_ms.is_some_and(|since_ms| now_ms < since_ms + FAULT_GRACE_MS);
         let (from, to) = (self.trace_name(observer), self.trace_name(peer));
         match self.nodes[peer].last_crash {
             Some(crash) if !self.is_up(peer) => {
                 // Measure detection latency only for observers that are not themselves affected by
                 // a fault.
-                if !excused && self.nodes[observer].started_ms < crash.at_ms {
+                if !is_fault_induced && self.nodes[observer].started_ms < crash.at_ms {
                     let times_ms = if crash.silent {
-                        &mut self.detection.silent_detection_ms
+                        &mut self.failure_detector_stats.silent_detection_ms
                     } else {
-                        &mut self.detection.kill_detection_ms
+                        &mut self.failure_detector_stats.kill_detection_ms
                     };
                     times_ms.push(now_ms - crash.at_ms);
                 }
                 self.trace_event(None, || format!("{from} marks {to} down (correct)"));
             }
-            _ if excused => {
-                self.detection.excused_suspicions += 1;
+            _ if is_fault_induced => {
+                self.failure_detector_stats.fault_induced_suspicions += 1;
                 self.trace_event(None, || format!("{from} marks {to} down"));
             }
             _ => {
-                self.detection.false_positives += 1;
+                self.failure_detector_stats.false_positives += 1;
                 self.trace_event(None, || format!("{from} marks {to} down (false positive)"));
             }
         }
@@ -142,6 +142,6 @@ impl Simulation {
 
     /// Clears the sampled liveness view of a node that restarts.
     pub(super) fn reset_liveness_view(&mut self, observer: usize) {
-        self.detection.liveness_views.retain(|(other, _), _| *other != observer);
+        self.failure_detector_stats.liveness_views.retain(|(other, _), _| *other != observer);
     }
 }

@@ -57,7 +57,8 @@ pub(super) struct SimDisk {
     last_reply_ms: u64,
     /// Whether writes fail because the disk is full.
     pub full: bool,
-    /// Whether a metadata write has failed on a full disk since the last successful lease write.
+    /// Whether a metadata write has failed on a full disk since the node last persisted its
+    /// heartbeat lease.
     pub was_full: bool,
     /// Percentage of reads that fail with an I/O error.
     pub read_error_percent: u64,
@@ -105,8 +106,8 @@ impl SimDisk {
         !self.backups.is_empty()
     }
 
-    /// Rolls the disk back to a saved image, including its incarnation and membership state. Panics
-    /// if there is none.
+    /// Rolls the disk back to a saved image, including the store's incarnation number and
+    /// membership state. Panics if no image has been saved.
     pub fn restore(&mut self, choice: usize) {
         let copy = self.backups[choice % self.backups.len()].clone();
         self.store.restore(copy);
@@ -117,7 +118,8 @@ impl SimDisk {
     pub fn lose_unsynced(&mut self, incarnation: u64) {
         if let Some(synced_state) = &self.synced_state {
             let mut snapshot = synced_state.clone();
-            // Strict tables fsync every commit, so their file loses nothing.
+            // Keep the current contents of the strict (Raft) tables' file, because every commit to
+            // that file is fsynced.
             snapshot.restore_file(STRICT_FILE, &self.store.snapshot());
             self.store.restore(snapshot);
         }
@@ -138,13 +140,13 @@ impl SimDisk {
     }
 
     /// Simulates a power failure on a disk that ignores fsync. Unsynced writes are lost without the
-    /// store noticing. If `torn` names a file, its most recently written row is corrupted.
-    pub fn lose_write_cache(&mut self, torn: Option<u32>) {
+    /// store noticing. If `torn_file` is set, the last row written to that file is corrupted.
+    pub fn lose_write_cache(&mut self, torn_file: Option<u32>) {
         self.ignores_fsync = false;
         if let Some(synced_state) = self.synced_state.take() {
             self.store.restore(synced_state);
         }
-        let row = torn.and_then(|file| self.last_written_rows.get(&file));
+        let row = torn_file.and_then(|file| self.last_written_rows.get(&file));
         if let Some((partition, key)) = row {
             self.store.corrupt_row(*partition, key);
         }
@@ -283,16 +285,16 @@ impl Simulation {
         if self.nodes[node].disk.full {
             return;
         }
-        let waiting = std::mem::take(&mut self.nodes[node].disk.queue);
+        let queued_writes = std::mem::take(&mut self.nodes[node].disk.queue);
         let mut durable_counts: BTreeMap<u32, u64> = BTreeMap::new();
-        for (_, request) in waiting {
+        for (_, request) in queued_writes {
             let file = SimDisk::file_of(&request);
-            // Queues are usually short, so about half of the time a file commits all its queued
-            // writes.
-            let durable = durable_counts
+            // Pick a random number (0 to 9) of this file's queued writes to commit. Queues are
+            // short, so about half of the time that is all of them.
+            let remaining_commits = durable_counts
                 .entry(file)
                 .or_insert_with(|| self.random_below(4) * self.random_below(4));
-            if *durable == 0 {
+            if *remaining_commits == 0 {
                 if let StoreRequest::Update { partition, key, .. } = &request
                     && is_planted(PlantedBug::NonAtomicRowUpdate)
                 {
@@ -300,7 +302,7 @@ impl Simulation {
                 }
                 continue;
             }
-            *durable -= 1;
+            *remaining_commits -= 1;
             // Discard the reply, because the process has crashed.
             drop(self.execute_write(node, request));
         }
@@ -335,7 +337,8 @@ impl Simulation {
         );
     }
 
-    /// Applies a write to the store and checks the dots that it stores.
+    /// Applies a write to the store, and checks that each stored dot (write identifier) belongs to
+    /// only one client write.
     fn execute_write(
         &mut self,
         node: usize,
@@ -366,15 +369,15 @@ impl Simulation {
                 incoming_versions.extend(dotted_values(set))
             }
         }
-        // A primary that missed a tombstone GC sends the leftover context back by anti-entropy. Do
-        // not count that as a row write.
+        // Do not count a repair without values as a row write: a replica that missed a tombstone GC
+        // sends the deleted item's causal context back through anti-entropy.
         let is_leftover_context =
             matches!(mutation, Mutation::Repair { set, .. } if set.is_absent());
         let reply = execute_sync(&*self.nodes[node].disk.store, request);
         if let Ok(StoreReply::Updated(outcome, leaf)) = &reply {
-            if let Some(logged) = leaf.as_ref().and_then(|leaf| leaf.log_entry) {
+            if let Some(log_entry) = leaf.as_ref().and_then(|leaf| leaf.log_entry) {
                 let log = (self.nodes[node].disk.store.incarnation(), file);
-                self.audit.record_change(log, logged.sequence, &key);
+                self.audit.record_change(log, log_entry.sequence, &key);
             }
             match outcome {
                 MutationOutcome::Written(written) => {
@@ -384,7 +387,8 @@ impl Simulation {
                     if let Some(ledger) = &mut self.scenario.ledger {
                         ledger.on_write_stored(node, self.now_ms, &key, &written.delta);
                     }
-                    // For a deduplicated retry, the original version may already be superseded.
+                    // Check the new sibling's timestamp only if the sibling is present: after a
+                    // deduplicated retry, it may already be superseded.
                     let new_version = written.delta.siblings().find(|(dot, _)| *dot == written.dot);
                     if new_version.is_some_and(|(_, version)| {
                         Some(version.written_at_us) <= context_newest_us
@@ -411,8 +415,8 @@ impl Simulation {
             });
             for (dot, value) in incoming_versions {
                 self.coverage.record(Check::UniqueDots);
-                let existing = self.value_by_dot.entry(dot).or_insert_with(|| value.clone());
-                if *existing != value {
+                let first_seen = self.value_by_dot.entry(dot).or_insert_with(|| value.clone());
+                if *first_seen != value {
                     self.report_violation(5, Some(&key), || {
                         format!("{dot:?} was assigned to two writes")
                     });
@@ -428,11 +432,11 @@ impl Simulation {
         let is_register = self.register_tables.contains(&key.table());
         for (dot, value) in incoming_versions.iter().filter(|_| is_register) {
             let Some(value) = value else { continue };
-            let existing = *self.dot_by_value.entry(value.clone()).or_insert(*dot);
-            if existing != *dot {
+            let first_seen = *self.dot_by_value.entry(value.clone()).or_insert(*dot);
+            if first_seen != *dot {
                 self.report_violation(3, Some(key), || {
                     let value = value.escape_ascii();
-                    format!("the write {value} was executed twice, as {existing:?} and {dot:?}")
+                    format!("the write {value} was executed twice, as {first_seen:?} and {dot:?}")
                 });
             }
         }
@@ -441,8 +445,8 @@ impl Simulation {
 
 fn dotted_values(set: &SiblingSet) -> impl Iterator<Item = (Dot, Option<Bytes>)> + '_ {
     set.siblings()
-        // Two coordinators may have accepted the same write, so identify it by its idempotency key
-        // if it has one.
+        // Identify a write by its idempotency key if present, because two coordinators may have
+        // given the same write different dots.
         .map(|(dot, version)| (version.idempotency_dot().unwrap_or(dot), version.value.clone()))
 }
 

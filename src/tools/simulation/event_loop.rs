@@ -168,8 +168,8 @@ impl Simulation {
             _ => None,
         };
         if due_crash.is_some() {
-            let executed = self.random_below(effects.len() as u64 + 1) as usize;
-            effects.truncate(executed);
+            let executed_count = self.random_below(effects.len() as u64 + 1) as usize;
+            effects.truncate(executed_count);
         }
         self.execute_effects(node, effects);
         if let Some(crash) = due_crash {
@@ -216,19 +216,21 @@ impl Simulation {
                     assert!(!is_duplicate, "duplicate response to a catalog change");
                 }
                 Effect::ScanPage { request, page } => {
-                    let is_duplicate = self.pages.insert(request, page).is_some();
+                    let is_duplicate = self.scan_responses.insert(request, page).is_some();
                     assert!(!is_duplicate, "duplicate response to a scan");
                 }
                 Effect::Changes { request, changes } => {
-                    let is_duplicate = self.changes.insert(request, changes).is_some();
+                    let is_duplicate =
+                        self.change_feed_responses.insert(request, changes).is_some();
                     assert!(!is_duplicate, "duplicate response to a change feed request");
                 }
                 Effect::Strict { request, response } => {
                     self.on_strict_response(node, request, *response)
                 }
-                // Simulated clients never request partition checksums.
+                // Ignore partition checksum responses, which simulated clients never request.
                 Effect::BucketHashes { .. } => {}
-                // The simulation has no rate limits.
+                // Ignore usage reports (the simulation has no rate limits) and notifications that
+                // only the real server needs.
                 Effect::RemoteUsage { .. } => {}
                 Effect::EvictModule { .. }
                 | Effect::CatalogChanged
@@ -239,7 +241,7 @@ impl Simulation {
     }
 
     pub(super) fn send(&mut self, from: usize, to: NodeId, address: &Address, message: Message) {
-        let target = self.by_address.get(address).copied();
+        let target = self.node_by_address.get(address).copied();
         let delay_max_ms = self.network.delay_max_ms;
         let delay_max_ms = delay_max_ms.unwrap_or(self.settings.delay_max_ms);
         let delay_ms =
@@ -266,7 +268,7 @@ impl Simulation {
             }
             return;
         }
-        if self.random_below(100) < self.settings.loss_percent + self.network.extra_loss {
+        if self.random_below(100) < self.settings.loss_percent + self.network.extra_loss_percent {
             return;
         }
         let mut bytes = bytes::BytesMut::new();
@@ -296,7 +298,7 @@ impl Simulation {
         match self.network.route(frame) {
             RouteOutcome::Deliver(frame) => {
                 let duplication =
-                    self.settings.duplication_percent + self.network.extra_duplication;
+                    self.settings.duplication_percent + self.network.extra_duplication_percent;
                 if self.random_below(100) < duplication {
                     let duplicate_delay_ms = delay_ms + self.random_below(MAX_DUPLICATE_DELAY_MS);
                     self.schedule(duplicate_delay_ms, SimEvent::Deliver(frame.clone()));

@@ -21,8 +21,8 @@ use crate::{Simulation, Violation};
 
 /// Documented maximum difference between the cluster clock and true time.
 const MAX_CLOCK_ERROR_MS: u64 = 1_000;
-/// A TTL longer than any run but shorter than the maximum injected clock offset, so that only a
-/// wrong clock expires it.
+/// A TTL longer than any run but shorter than the maximum injected clock offset, so that an item
+/// with this TTL can expire only because of a wrong clock.
 const LONG_TTL_MS: u64 = 1_800_000;
 /// Time allowed for removing expired items. Nodes scan all rows every ten anti-entropy intervals,
 /// which are up to 20 seconds each.
@@ -48,8 +48,9 @@ impl Simulation {
         START_TIME_US + self.now_ms * 1_000
     }
 
-    /// Returns true if a node's estimate of cluster time is behind. That can happen while it has
-    /// sampled at most one peer's clock since it started, because it then uses the slower clock.
+    /// Returns true if a node's estimate of cluster time lags the true time by more than the
+    /// tolerated error. That can happen while the node has sampled at most one peer's clock,
+    /// because the node then uses the slower of the two clocks.
     fn cluster_clock_is_behind(&self, node: usize) -> bool {
         // Zero the local wall clock, so that a node with no estimate of cluster time counts as
         // behind.
@@ -117,14 +118,15 @@ pub(super) fn check_expired_read(
     if history.writes.iter().any(|write| write.expires_at_ms.is_some()) {
         sim.coverage.record(Check::TtlNotEarly);
     }
-    // Consider only the covered writes, because a concurrent write may have recreated the item.
+    // Check only the writes that the read's causal context covers, because a concurrent write may
+    // have recreated the item.
     let now_ms = sim.now_ms;
     let writes = history.writes.iter().enumerate();
-    let mut lost = writes.filter(|(write_index, write)| {
+    let mut lost_writes = writes.filter(|(write_index, write)| {
         let is_value = write.value.is_some() && covered.contains(*write_index);
         is_value && write.is_definitely_live(now_ms) && !maybe_superseded.contains(*write_index)
     });
-    if let Some((_, write)) = lost.next() {
+    if let Some((_, write)) = lost_writes.next() {
         let value = write.value.clone().unwrap_or_default();
         sim.report_violation(1, Some(&history.item), || {
             format!(
@@ -135,18 +137,17 @@ pub(super) fn check_expired_read(
     }
 }
 
-/// Returns the last durable write that recreated the item after all earlier writes had expired, if
-/// any. Ignores writes whose coordinator had a slow clock. No earlier write may appear as its
-/// sibling.
+/// Returns the index of the last durable write that recreated the item after all earlier writes had
+/// expired, if any. Ignores writes whose coordinator had a slow clock.
 pub(super) fn last_recreation(audit: &StoreAudit, history: &ItemHistory) -> Option<usize> {
     (1..history.writes.len()).rev().find(|&write_index| {
         let write = &history.writes[write_index];
-        let is_on_time = |value| !audit.had_slow_clock(value);
+        let had_accurate_clock = |value| !audit.had_slow_clock(value);
         let is_durable = write.acknowledged && write.must_survive;
-        let mut earlier = history.writes[..write_index].iter();
+        let mut earlier_writes = history.writes[..write_index].iter();
         is_durable
-            && write.value.as_ref().is_some_and(is_on_time)
-            && earlier.all(|other| other.is_definitely_expired(write.sent_at_ms))
+            && write.value.as_ref().is_some_and(had_accurate_clock)
+            && earlier_writes.all(|other| other.is_definitely_expired(write.sent_at_ms))
     })
 }
 
@@ -156,7 +157,7 @@ pub(super) fn wait_for_expired_removal(
     sim: &mut Simulation,
     items: &[ItemHistory],
 ) -> Result<(), Violation> {
-    let first_unremoved = |sim: &Simulation| {
+    let find_stored_expired_item = |sim: &Simulation| {
         let now_us = to_expiry_us(Some(sim.now_ms.saturating_sub(MAX_CLOCK_ERROR_MS)));
         let is_unremoved = |set: SiblingSet| set.has_versions() && set.is_expired(now_us);
         let mut items = items.iter();
@@ -172,10 +173,10 @@ pub(super) fn wait_for_expired_removal(
     // Wait for all short TTLs to expire.
     sim.run(3_000 + MAX_CLOCK_ERROR_MS);
     sim.coverage.record(Check::TtlRemoval);
-    if sim.run_until(REMOVAL_TIMEOUT_MS, |sim| first_unremoved(sim).is_none()) {
+    if sim.run_until(REMOVAL_TIMEOUT_MS, |sim| find_stored_expired_item(sim).is_none()) {
         return Ok(());
     }
-    let index = first_unremoved(sim);
+    let index = find_stored_expired_item(sim);
     let describe = |sim: &Simulation| {
         let history = index.map(|index| &items[index]);
         history.map_or_else(String::new, |history| {
@@ -255,8 +256,8 @@ mod tests {
             }
             hourly_row_counts.push(sim.nodes[0].disk.store.rows().len());
         }
-        // A row lives for its 30-minute TTL, the delay until the expiry scan, and three tombstone
-        // GC votes: less than three hours in total.
+        // Expect fewer than three hours' worth of rows: a row remains for its 30-minute TTL, the
+        // wait for the next expiry scan, and three rounds of tombstone GC voting.
         let sessions_per_hour = (60 * MINUTE_MS / SESSION_INTERVAL_MS) as usize;
         let peak_rows = hourly_row_counts.iter().copied().max().unwrap_or_default();
         assert!(peak_rows < 3 * sessions_per_hour, "{hourly_row_counts:?}");

@@ -43,12 +43,13 @@ pub struct RunResult {
     pub events: u64,
     pub operations: u64,
     pub acknowledged_writes: u64,
-    pub unavailable: u64,
+    pub rejected_requests: u64,
     /// Number of strict table requests that got a definite result.
     pub strict_responses: u64,
     pub faults: BTreeMap<FaultKind, u64>,
     pub detection: FailureDetectorStats,
-    /// The checks that were evaluated, and the exemptions that were needed.
+    /// Records which invariant checks were evaluated, and which failures were waived as documented
+    /// limitations.
     pub coverage: Coverage,
     pub trace_hash: u64,
 }
@@ -60,7 +61,7 @@ impl RunResult {
         self.events += other.events;
         self.operations += other.operations;
         self.acknowledged_writes += other.acknowledged_writes;
-        self.unavailable += other.unavailable;
+        self.rejected_requests += other.rejected_requests;
         self.strict_responses += other.strict_responses;
         for (kind, count) in &other.faults {
             *self.faults.entry(*kind).or_default() += count;
@@ -75,8 +76,8 @@ pub fn run_seed(seed: u64, plan: SimulationPlan) -> RunResult {
     // Unwind safety: after a panic, `run` is only read to build the report.
     let mut run = None;
     let outcome = catch_unwind(AssertUnwindSafe(|| match WorkloadRun::new(seed, plan) {
-        Ok(started) => {
-            let run = run.insert(started);
+        Ok(new_run) => {
+            let run = run.insert(new_run);
             run.run_workload();
             check(run)
         }
@@ -104,13 +105,16 @@ pub fn run_seed(seed: u64, plan: SimulationPlan) -> RunResult {
         trace,
         simulated_ms: run.sim.now_ms,
         events: run.sim.events_processed,
-        operations: run.operations,
-        acknowledged_writes: run.acknowledged,
-        unavailable: run.unavailable,
-        strict_responses: run.strict.as_ref().map_or(0, |clients| clients.completed_requests),
-        faults: run.nemesis.counts.clone(),
+        operations: run.operation_count,
+        acknowledged_writes: run.acknowledged_writes,
+        rejected_requests: run.rejected_requests,
+        strict_responses: run
+            .strict_clients
+            .as_ref()
+            .map_or(0, |clients| clients.completed_requests),
+        faults: run.nemesis.fault_counts.clone(),
         trace_hash: run.sim.trace_hash(),
-        detection: run.sim.detection,
+        detection: run.sim.failure_detector_stats,
         coverage: run.sim.coverage,
     }
 }
@@ -130,37 +134,41 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
 /// `plan` if there is none.
 pub fn shrink(seed: u64, plan: SimulationPlan, violation: &Violation) -> SimulationPlan {
     let mut attempts = 0;
-    let mut fails = |plan: SimulationPlan| {
+    let mut still_fails = |plan: SimulationPlan| {
         attempts += 1;
         attempts <= MAX_SHRINK_ATTEMPTS
             && run_seed(seed, plan)
                 .violation
                 .is_some_and(|new_violation| new_violation.invariant == violation.invariant)
     };
-    let mut smallest = plan;
+    let mut smallest_plan = plan;
     // First try ending the run at the time of the violation.
-    let shorter = SimulationPlan { duration_ms: plan.duration_ms.min(violation.at_ms), ..plan };
-    if fails(shorter) {
-        smallest = shorter;
+    let shorter_plan =
+        SimulationPlan { duration_ms: plan.duration_ms.min(violation.at_ms), ..plan };
+    if still_fails(shorter_plan) {
+        smallest_plan = shorter_plan;
     }
     for _ in 0..2 {
-        for kind in smallest.faults.kinds() {
-            let fewer_faults = SimulationPlan { faults: smallest.faults.without(kind), ..smallest };
-            if fails(fewer_faults) {
-                smallest = fewer_faults;
+        for kind in smallest_plan.faults.kinds() {
+            let fewer_faults =
+                SimulationPlan { faults: smallest_plan.faults.without(kind), ..smallest_plan };
+            if still_fails(fewer_faults) {
+                smallest_plan = fewer_faults;
             }
         }
-        let mut step_ms = smallest.duration_ms / 2;
+        let mut step_ms = smallest_plan.duration_ms / 2;
         while step_ms > 0 && step_ms >= plan.duration_ms / 64 {
-            let shorter =
-                SimulationPlan { duration_ms: smallest.duration_ms - step_ms, ..smallest };
-            if fails(shorter) {
-                smallest = shorter;
+            let shorter_plan = SimulationPlan {
+                duration_ms: smallest_plan.duration_ms - step_ms,
+                ..smallest_plan
+            };
+            if still_fails(shorter_plan) {
+                smallest_plan = shorter_plan;
             }
-            step_ms = (step_ms / 2).min(smallest.duration_ms / 2);
+            step_ms = (step_ms / 2).min(smallest_plan.duration_ms / 2);
         }
     }
-    smallest
+    smallest_plan
 }
 
 /// Returns the command line that reproduces this run.

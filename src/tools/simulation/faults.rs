@@ -64,10 +64,12 @@ pub struct Nemesis {
     scheduled_heals: BTreeMap<(u64, u64), HealAction>,
     heal_sequence: u64,
     /// Number of faults injected, by kind.
-    pub counts: BTreeMap<FaultKind, u64>,
-    /// Whether a disk has lost data. No new fault is injected until it is rebuilt.
+    pub fault_counts: BTreeMap<FaultKind, u64>,
+    /// Whether a disk has lost data. No new fault is injected until that disk's data is rebuilt
+    /// from other replicas.
     has_data_loss: bool,
-    /// The simulation's count of strict store resets at the previous step.
+    /// Number of times that nodes had discarded their Raft data as of the previous call to `step`.
+    /// An increase counts as data loss.
     seen_strict_resets: u64,
     /// Number of nodes that may still be added.
     joins_left: usize,
@@ -84,13 +86,14 @@ impl Nemesis {
             next_fault_ms: sim.now_ms,
             scheduled_heals: BTreeMap::new(),
             heal_sequence: 0,
-            counts: BTreeMap::new(),
+            fault_counts: BTreeMap::new(),
             has_data_loss: false,
             seen_strict_resets: 0,
             joins_left: 2,
             snapshot: None,
         };
-        // A wipe counts too, because an isolated node with an empty disk may bootstrap a second
+        // Enable periodic admission checks for faults that can confuse a node's identity. These
+        // include disk wipes, because an isolated node with an empty disk may bootstrap a second
         // cluster.
         let identity_faults =
             [FaultKind::ClonedNode, FaultKind::IsolatedBootstrap, FaultKind::Wipe];
@@ -124,11 +127,11 @@ impl Nemesis {
     }
 
     fn count_fault(&mut self, kind: FaultKind) {
-        *self.counts.entry(kind).or_default() += 1;
+        *self.fault_counts.entry(kind).or_default() += 1;
     }
 
-    /// Returns true if a disk has lost data and no faults are active, so that it should be rebuilt
-    /// now.
+    /// Returns true if a disk has lost data and no faults are active, so that the lost data should
+    /// now be rebuilt from other replicas.
     pub fn needs_rebuild(&self) -> bool {
         self.has_data_loss && self.scheduled_heals.is_empty()
     }
@@ -159,9 +162,9 @@ impl Nemesis {
         }
     }
 
-    /// Picks an enabled fault kind, or `None` if all draws miss. Drawing from all kinds means that
-    /// disabling one kind barely changes the rest of the schedule. `WrongSecret` is a form of
-    /// partition and alternates with `Partition`.
+    /// Picks a random enabled fault kind, or `None` if every draw hits a disabled kind. Draws from
+    /// all kinds, so that disabling one kind barely changes the rest of the fault schedule.
+    /// `WrongSecret` isolates a node too, so it replaces some `Partition` draws.
     fn choose_fault(&mut self) -> Option<FaultKind> {
         let use_wrong_secret =
             self.heal_sequence % 2 == 1 || !self.kinds.contains(FaultKind::Partition);
@@ -172,8 +175,8 @@ impl Nemesis {
                 kind => kind,
             };
             let is_enabled = |kind: &FaultKind| self.kinds.contains(*kind);
-            let drawn = Some(kind).filter(is_enabled);
-            drawn.or(Some(FaultKind::ALL[choice]).filter(is_enabled))
+            let drawn_kind = Some(kind).filter(is_enabled);
+            drawn_kind.or(Some(FaultKind::ALL[choice]).filter(is_enabled))
         })
     }
 
@@ -202,7 +205,7 @@ impl Nemesis {
         };
         if let HealAction::Resume(node) = heal_action {
             if duration_ms <= detection::TOLERATED_PAUSE_MS {
-                sim.detection.short_pauses += 1;
+                sim.failure_detector_stats.short_pauses += 1;
             } else {
                 sim.record_node_fault(node);
             }
@@ -223,10 +226,10 @@ impl Nemesis {
                 sim.record_cluster_fault();
             }
             HealAction::ResetNetwork(FaultKind::Loss) => {
-                sim.network.extra_loss = 0;
+                sim.network.extra_loss_percent = 0;
                 sim.record_cluster_fault();
             }
-            HealAction::ResetNetwork(_) => sim.network.extra_duplication = 0,
+            HealAction::ResetNetwork(_) => sim.network.extra_duplication_percent = 0,
             HealAction::RestoreLinks(links) => {
                 for (from, to) in links {
                     sim.network.restore_link(from, to);
@@ -267,9 +270,9 @@ impl Nemesis {
                 if sim.is_up(node) {
                     sim.terminate(node, true);
                 }
-                let torn = self.random_below(2 * u64::from(FILE_COUNT)) as u32;
-                let torn = Some(torn).filter(|file| *file < FILE_COUNT);
-                sim.nodes[node].disk.lose_write_cache(torn);
+                let torn_file = self.random_below(2 * u64::from(FILE_COUNT)) as u32;
+                let torn_file = Some(torn_file).filter(|file| *file < FILE_COUNT);
+                sim.nodes[node].disk.lose_write_cache(torn_file);
                 let duration_ms = 1 + self.random_below(2 * self.fault_interval_ms);
                 self.schedule_heal(sim, duration_ms, HealAction::Restart(node));
             }
@@ -286,13 +289,13 @@ impl Simulation {
 
     /// Resumes a paused node and immediately processes its buffered events.
     pub(super) fn resume(&mut self, node: usize) {
-        let Some(buffered) = self.nodes[node].paused_events.take() else {
+        let Some(buffered_events) = self.nodes[node].paused_events.take() else {
             return;
         };
         if self.now_ms > self.nodes[node].paused_at_ms + detection::TOLERATED_PAUSE_MS {
             self.record_node_fault(node);
         }
-        for event in buffered {
+        for event in buffered_events {
             self.dispatch(event);
         }
     }

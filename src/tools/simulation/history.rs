@@ -51,7 +51,7 @@ pub struct ClientWrite {
     pub sent_at_ms: u64,
     /// Expiry time in simulation time, if the write has a TTL.
     pub expires_at_ms: Option<u64>,
-    /// The client's retry after many other writes, if it sent one.
+    /// The delayed retry of this write, if the client sent one.
     pub late_retry: Option<LateRetry>,
 }
 
@@ -60,15 +60,16 @@ pub struct ClientWrite {
 pub struct LateRetry {
     /// When the retry was sent.
     pub sent_ms: u64,
-    /// Whether all primaries of the first attempt had been replaced by then. Only the newest
-    /// idempotency keys move with an item, so the new primaries may not recognise the retry.
+    /// Whether all of the item's primary replicas were replaced between the first attempt and the
+    /// retry. Only an item's most recent idempotency keys are transferred, so the new replicas may
+    /// not recognise the retry.
     pub has_new_primaries: bool,
 }
 
 /// A write acknowledged by a strict quorum, that is, by primaries only.
 #[derive(Clone, Copy, Debug)]
 pub struct StrictQuorumWrite {
-    pub write: usize,
+    pub write_index: usize,
     pub w: u32,
     pub acked_at_ms: u64,
 }
@@ -87,12 +88,12 @@ pub struct ItemHistory {
     pub key: Vec<u8>,
     pub item: ItemKey,
     pub writes: Vec<ClientWrite>,
-    by_value: BTreeMap<Bytes, usize>,
+    write_index_by_value: BTreeMap<Bytes, usize>,
     pub quorum_writes: Vec<StrictQuorumWrite>,
     pub lines_sent: BTreeSet<String>,
     pub lines_acknowledged: BTreeSet<String>,
     /// Increments that were sent twice, by operation id.
-    duplicated: BTreeMap<u64, DuplicatedIncrement>,
+    duplicated_increments: BTreeMap<u64, DuplicatedIncrement>,
     /// Sum of the acknowledged counter increments.
     pub acknowledged_sum: i64,
     /// Sum of the negative increments whose outcome is unknown.
@@ -115,11 +116,11 @@ impl ItemHistory {
                     item: ItemKey::new(id, &key, None),
                     key,
                     writes: Vec::new(),
-                    by_value: BTreeMap::new(),
+                    write_index_by_value: BTreeMap::new(),
                     quorum_writes: Vec::new(),
                     lines_sent: BTreeSet::new(),
                     lines_acknowledged: BTreeSet::new(),
-                    duplicated: BTreeMap::new(),
+                    duplicated_increments: BTreeMap::new(),
                     acknowledged_sum: 0,
                     indeterminate_min: 0,
                     indeterminate_max: 0,
@@ -138,7 +139,7 @@ impl ItemHistory {
     pub fn add_write(&mut self, write: ClientWrite) -> usize {
         let index = self.writes.len();
         if let Some(value) = &write.value {
-            self.by_value.insert(value.clone(), index);
+            self.write_index_by_value.insert(value.clone(), index);
         }
         self.writes.push(write);
         index
@@ -146,11 +147,11 @@ impl ItemHistory {
 
     /// Returns the index of the write with this value, or `None` if no client wrote it.
     pub fn write_index_of(&self, value: &Bytes) -> Option<usize> {
-        self.by_value.get(value).copied()
+        self.write_index_by_value.get(value).copied()
     }
 
-    /// Returns the writes that a client observes by reading `set`: its siblings and everything that
-    /// their writers had observed. The set's causal context may cover more.
+    /// Returns the writes that a client observes by reading `set`: the writes that created the
+    /// siblings, and all writes that those had observed.
     pub fn writes_observed_in(&self, set: &SiblingSet) -> WriteSet {
         let mut observed_writes = WriteSet::default();
         for (_, version) in set.siblings() {
@@ -164,8 +165,8 @@ impl ItemHistory {
     }
 
     /// Records that a strict quorum of `w` primaries acknowledged a write.
-    pub fn record_quorum_write(&mut self, write: usize, w: u32, acked_at_ms: u64) {
-        self.quorum_writes.push(StrictQuorumWrite { write, w, acked_at_ms });
+    pub fn record_quorum_write(&mut self, write_index: usize, w: u32, acked_at_ms: u64) {
+        self.quorum_writes.push(StrictQuorumWrite { write_index, w, acked_at_ms });
     }
 
     /// Records an acknowledged or indeterminate counter increment. Attempts with the same
@@ -177,10 +178,10 @@ impl ItemHistory {
         is_acknowledged: bool,
     ) {
         match duplicate_id {
-            Some(operation) => {
+            Some(operation_id) => {
                 let increment = self
-                    .duplicated
-                    .entry(operation)
+                    .duplicated_increments
+                    .entry(operation_id)
                     .or_insert(DuplicatedIncrement { amount, is_acknowledged: false });
                 increment.is_acknowledged |= is_acknowledged;
             }
@@ -192,8 +193,8 @@ impl ItemHistory {
     /// Adds each duplicated increment to the totals once. Call this after all attempts have
     /// finished.
     pub fn finalize_duplicates(&mut self) {
-        for (_, duplicated) in std::mem::take(&mut self.duplicated) {
-            self.record_increment(duplicated.amount, None, duplicated.is_acknowledged);
+        for (_, increment) in std::mem::take(&mut self.duplicated_increments) {
+            self.record_increment(increment.amount, None, increment.is_acknowledged);
         }
     }
 

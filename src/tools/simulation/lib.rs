@@ -194,25 +194,26 @@ pub struct Simulation {
     pub events_processed: u64,
     rng: SeededRng,
     nodes: Vec<SimNode>,
-    by_address: BTreeMap<Address, usize>,
+    node_by_address: BTreeMap<Address, usize>,
     network: Network,
     /// Responses to item requests that the test has not consumed yet.
     pub responses: BTreeMap<RequestId, Response>,
     /// Results of catalog changes that the test has not consumed yet.
     pub publish_outcomes: BTreeMap<RequestId, Result<ChangeOutcome, PublishError>>,
     /// Scan responses that the test has not consumed yet.
-    pages: BTreeMap<RequestId, Result<ScanPage, Rejection>>,
+    scan_responses: BTreeMap<RequestId, Result<ScanPage, Rejection>>,
     /// Change feed responses that the test has not consumed yet.
-    changes: BTreeMap<RequestId, Result<ChangeFeedPage, Rejection>>,
+    change_feed_responses: BTreeMap<RequestId, Result<ChangeFeedPage, Rejection>>,
     /// Strict table responses that the test has not consumed yet.
     strict_responses: BTreeMap<RequestId, StrictResponse>,
     /// Partition and key of each item in the strict table. Empty if the run has no strict table.
     strict_items: Vec<(Partition, ItemKey)>,
     /// Number of times that a node discarded its outdated strict table data.
     strict_store_resets: u64,
-    next_request: u64,
+    last_request_id: u64,
     write_deadlines: WriteDeadlines,
-    /// The value written under each dot, for checking that dots are unique.
+    /// The value written under each dot (a write's actor and counter), for checking that no two
+    /// writes share a dot.
     pub value_by_dot: BTreeMap<Dot, Option<Bytes>>,
     /// Tables in which clients write each value only once, so that a value identifies its write.
     register_tables: BTreeSet<TableId>,
@@ -221,12 +222,13 @@ pub struct Simulation {
     pub row_writes: u64,
     /// The first invariant violation, which ends the run.
     pub violation: Option<Violation>,
-    pub detection: FailureDetectorStats,
-    /// The checks that this run evaluated, and the exemptions that it needed.
+    pub failure_detector_stats: FailureDetectorStats,
+    /// Records which invariant checks this run evaluated, and which failures were waived as
+    /// documented limitations.
     coverage: Coverage,
     audit: StoreAudit,
-    /// Whether running nodes periodically repeat their admission check. Set if faults can give a
-    /// node a wrong identity.
+    /// Whether running nodes periodically ask their peers to confirm their cluster membership. Set
+    /// if faults can give a node a wrong identity.
     rechecks_admission: bool,
     scenario: Scenario,
     tracer: Option<Tracer>,
@@ -258,23 +260,23 @@ impl Simulation {
             events_processed: 0,
             rng: SeededRng::from_seed(seed),
             nodes: Vec::new(),
-            by_address: BTreeMap::new(),
+            node_by_address: BTreeMap::new(),
             network: Network::default(),
             responses: BTreeMap::new(),
             publish_outcomes: BTreeMap::new(),
-            pages: BTreeMap::new(),
-            changes: BTreeMap::new(),
+            scan_responses: BTreeMap::new(),
+            change_feed_responses: BTreeMap::new(),
             strict_responses: BTreeMap::new(),
             strict_items: Vec::new(),
             strict_store_resets: 0,
-            next_request: 0,
+            last_request_id: 0,
             write_deadlines: WriteDeadlines::default(),
             value_by_dot: BTreeMap::new(),
             register_tables: BTreeSet::new(),
             dot_by_value: BTreeMap::new(),
             row_writes: 0,
             violation: None,
-            detection: FailureDetectorStats::default(),
+            failure_detector_stats: FailureDetectorStats::default(),
             coverage: Coverage::default(),
             audit: StoreAudit::default(),
             rechecks_admission: false,
@@ -311,7 +313,7 @@ impl Simulation {
             partitions: self.settings.partitions,
             replicas: 3,
         };
-        self.by_address.insert(address(node), node);
+        self.node_by_address.insert(address(node), node);
         let disk = SimDisk::new(self.rng.next_u64());
         self.nodes.push(SimNode {
             identity,
@@ -379,7 +381,8 @@ impl Simulation {
         tracer.map_or_else(Vec::new, |tracer| tracer.trace_lines(item))
     }
 
-    /// Starts a new incarnation of a node from its stored state, if it passes the admission check.
+    /// Starts a stopped node from its on-disk state. The node stays down if the admission check,
+    /// which verifies its identity with its peers, fails.
     pub fn start(&mut self, node: usize) {
         assert!(self.nodes[node].machine.is_none(), "the node is up");
         let Some(persisted) = self.admit(node) else {
@@ -387,14 +390,14 @@ impl Simulation {
         };
         let seed = self.rng.next_u64();
         let now = self.now(node);
-        let pace = GossipTiming::new(self.settings.gossip_interval_ms);
+        let gossip_timing = GossipTiming::new(self.settings.gossip_interval_ms);
         // Add the current members to the seed list, as an operator would, because the original
         // seeds may have left.
         let members: Vec<_> = self.members().into_iter().map(address).collect();
         let seeds = &mut self.nodes[node].identity.seeds;
-        let missing = members.into_iter().filter(|seed| !seeds.contains(seed));
-        let missing: Vec<_> = missing.collect();
-        seeds.extend(missing);
+        let missing_seeds = members.into_iter().filter(|seed| !seeds.contains(seed));
+        let missing_seeds: Vec<_> = missing_seeds.collect();
+        seeds.extend(missing_seeds);
         let sim_node = &mut self.nodes[node];
         sim_node.incarnation += 1;
         sim_node.started_ms = self.now_ms;
@@ -410,7 +413,7 @@ impl Simulation {
         let mut rng = SeededRng::from_seed(seed);
         let (mut machine, mut effects) = Machine::new(
             sim_node.identity.clone(),
-            pace,
+            gossip_timing,
             persisted,
             sim_node.disk.store.incarnation(),
             now,
@@ -419,9 +422,9 @@ impl Simulation {
         machine.set_repair_settings(self.settings.repair);
         let strict_state = sim_node.disk.store.load_strict_state().expect("memory is readable");
         effects.extend(machine.load_raft_state(strict_state));
-        // Every node's config file defines the same tables.
-        let propose = self.scenario.tables.clone();
-        let (_, catalog_effects) = machine.change_catalog(now, |catalog| propose(catalog));
+        // Add the scenario's tables to the catalog, as if every node's config file defined them.
+        let define_tables = self.scenario.tables.clone();
+        let (_, catalog_effects) = machine.change_catalog(now, |catalog| define_tables(catalog));
         effects.extend(catalog_effects);
         let sim_node = &mut self.nodes[node];
         self.register_tables = tables::register_table_ids(machine.tables());

@@ -75,8 +75,8 @@ impl Simulation {
         self.nodes[node].role = NodeRole::AwaitingRemoval;
     }
 
-    /// Acts as the operator on each tick of `observer`: completes its decommissioning and removes
-    /// permanently failed nodes.
+    /// Simulates the operator at each tick of the node `observer`: completes that node's
+    /// decommissioning, if any, and uses the node to remove permanently failed peers.
     pub(super) fn advance_removals(&mut self, observer: usize) {
         let status = self.nodes[observer].machine.as_ref();
         let status = status.map(|machine| machine.membership().me().status);
@@ -103,7 +103,8 @@ impl Simulation {
             }
             let (result, effects) = machine.remove(now, id);
             self.execute_effects(observer, effects);
-            // A node may fail before any member has learned that it joined.
+            // Also mark a long-dead node as removed if the observer does not know it: a node may
+            // fail before any member learns that it joined.
             if result.is_ok() || result == Err(RemoveError::UnknownNode) && self.is_long_dead(node)
             {
                 self.nodes[node].role = NodeRole::Removed;
@@ -202,8 +203,8 @@ impl Simulation {
         None
     }
 
-    /// Returns true if the layout contains only current members, and as many of them as its replica
-    /// slots allow.
+    /// Returns true if the ring layout contains only current members, and includes every member
+    /// unless there are more members than partition replicas.
     fn layout_matches_members(&self, layout: &Layout) -> bool {
         let members: Vec<_> = self.members().iter().map(|member| self.node_id(*member)).collect();
         let replica_slots = (layout.partitions() * layout.replicas()) as usize;
@@ -251,16 +252,18 @@ impl Simulation {
         let (_, first) = machines.first()?;
         let ring = first.ring()?;
         for partition in (0..ring.layout().partitions()).map(Partition) {
-            for class in 1..=5u8 {
-                let primaries = ring.primaries(partition, class as usize);
+            for replication_factor in 1..=5u8 {
+                let primaries = ring.primaries(partition, replication_factor as usize);
                 let roots: Vec<(usize, Option<(MerkleHash, u64)>)> = machines
                     .iter()
                     .filter(|(node, _)| primaries.contains(&self.node_id(*node)))
-                    .map(|(node, machine)| (*node, machine.trees().root(partition, class)))
+                    .map(|(node, machine)| {
+                        (*node, machine.trees().root(partition, replication_factor))
+                    })
                     .collect();
                 if roots.iter().any(|(_, root)| *root != roots[0].1) {
                     return Some(format!(
-                        "the trees of {partition:?} for n={class} differ: {roots:?}"
+                        "the trees of {partition:?} for n={replication_factor} differ: {roots:?}"
                     ));
                 }
             }
@@ -276,8 +279,8 @@ impl Simulation {
         self.nodes[node].disk.store.corrupt_row(partition, &key)
     }
 
-    /// Corrupts the row of a node that `choice` selects. Returns false if the node has no rows or
-    /// that row has no identical replica.
+    /// Corrupts one of a node's rows, selected by the random number `choice`. Returns false if the
+    /// node has no rows, or if no other node has an identical copy of the row.
     pub(super) fn corrupt_random_row(&mut self, node: usize, choice: u64) -> bool {
         let store = &self.nodes[node].disk.store;
         let rows = store.rows();

@@ -25,7 +25,7 @@ pub(super) enum ModuleBehavior {
 
 /// The tables and merge modules of a simulated cluster.
 pub(super) struct Scenario {
-    /// Adds the tables that every node's config defines to a catalog.
+    /// Callback that adds the scenario's table definitions to a starting node's catalog.
     pub tables: Rc<dyn Fn(&mut Catalog)>,
     /// Runs the user's module under test and records its merges. `None` selects the native modules.
     pub ledger: Option<Box<VersionLedger>>,

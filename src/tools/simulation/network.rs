@@ -27,15 +27,15 @@ pub(super) struct Frame {
 #[derive(Debug, Default)]
 pub(super) struct Network {
     /// Links that drop all messages, with the number of active faults on each.
-    cuts: BTreeMap<(usize, usize), u32>,
+    cut_links: BTreeMap<(usize, usize), u32>,
     /// Links that queue all messages instead of delivering them.
-    clogs: BTreeMap<(usize, usize), CloggedLink>,
+    clogged_links: BTreeMap<(usize, usize), CloggedLink>,
     /// Nodes configured with the wrong cluster secret.
     pub wrong_secret_nodes: BTreeSet<usize>,
     /// Additional message loss during a fault, in percent.
-    pub extra_loss: u64,
+    pub extra_loss_percent: u64,
     /// Additional message duplication during a fault, in percent.
-    pub extra_duplication: u64,
+    pub extra_duplication_percent: u64,
     /// Overrides the maximum message delay during a fault.
     pub delay_max_ms: Option<u64>,
 }
@@ -43,7 +43,7 @@ pub(super) struct Network {
 #[derive(Debug, Default)]
 struct CloggedLink {
     fault_count: u32,
-    queued: Vec<Frame>,
+    queued_frames: Vec<Frame>,
 }
 
 /// Whether a link delivers, queues or drops a message.
@@ -55,14 +55,14 @@ pub(super) enum RouteOutcome {
 
 impl Network {
     pub fn cut(&mut self, from: usize, to: usize) {
-        *self.cuts.entry((from, to)).or_default() += 1;
+        *self.cut_links.entry((from, to)).or_default() += 1;
     }
 
     pub fn restore_link(&mut self, from: usize, to: usize) {
-        if let Some(fault_count) = self.cuts.get_mut(&(from, to)) {
+        if let Some(fault_count) = self.cut_links.get_mut(&(from, to)) {
             *fault_count -= 1;
             if *fault_count == 0 {
-                self.cuts.remove(&(from, to));
+                self.cut_links.remove(&(from, to));
             }
         }
     }
@@ -74,39 +74,40 @@ impl Network {
 
     pub fn restore_all_links(&mut self) {
         self.wrong_secret_nodes.clear();
-        self.cuts.clear();
+        self.cut_links.clear();
     }
 
     pub fn clog(&mut self, from: usize, to: usize) {
-        self.clogs.entry((from, to)).or_default().fault_count += 1;
+        self.clogged_links.entry((from, to)).or_default().fault_count += 1;
     }
 
-    /// Ends one clog fault on a link. If it was the last, returns the queued messages.
+    /// Ends one fault that stalls a link. Returns the link's queued messages if no other such fault
+    /// remains.
     pub fn unclog(&mut self, from: usize, to: usize) -> Vec<Frame> {
-        if let Some(clog) = self.clogs.get_mut(&(from, to)) {
+        if let Some(clog) = self.clogged_links.get_mut(&(from, to)) {
             clog.fault_count -= 1;
             if clog.fault_count == 0
-                && let Some(clog) = self.clogs.remove(&(from, to))
+                && let Some(clog) = self.clogged_links.remove(&(from, to))
             {
-                return clog.queued;
+                return clog.queued_frames;
             }
         }
         Vec::new()
     }
 
-    /// Returns true if the directed link is cut or clogged.
+    /// Returns true if the directed link is cut (drops messages) or clogged (holds them back).
     pub fn is_blocked(&self, from: usize, to: usize) -> bool {
-        self.cuts.contains_key(&(from, to)) || self.clogs.contains_key(&(from, to))
+        self.cut_links.contains_key(&(from, to)) || self.clogged_links.contains_key(&(from, to))
     }
 
     pub fn route(&mut self, frame: Frame) -> RouteOutcome {
         let link = (frame.from, frame.to);
-        if self.cuts.contains_key(&link) {
+        if self.cut_links.contains_key(&link) {
             return RouteOutcome::Lost;
         }
-        match self.clogs.get_mut(&link) {
+        match self.clogged_links.get_mut(&link) {
             Some(clog) => {
-                clog.queued.push(frame);
+                clog.queued_frames.push(frame);
                 RouteOutcome::Queued
             }
             None => RouteOutcome::Deliver(frame),

@@ -84,12 +84,12 @@ pub(super) const HINT_LOSS_FAULTS: [FaultKind; 16] = [
 ];
 /// One in this many seeds has faults that destroy data.
 const DATA_LOSS_ONE_IN: u64 = 3;
-/// Of this many seeds with data loss, one combines [`SILENT_ROLLBACK_FAULTS`] with other data loss
-/// faults, and one has a single silent rollback fault. The rest have none, so they still check
-/// linearizability while disks are wiped, corrupted, restored from snapshots and removed.
+/// Controls how often seeds with data loss include [`SILENT_ROLLBACK_FAULTS`], which disable the
+/// linearizability check. Out of this many such seeds, one has a silent rollback plus other data
+/// loss, one has only a silent rollback, and the rest have no silent rollback.
 const SILENT_ROLLBACK_CYCLE: u64 = 8;
-/// One in this many non-destructive seeds runs without anti-entropy and without faults that lose
-/// hints. Random fault sets almost never allow the hinted handoff check.
+/// One in this many seeds without data loss disables anti-entropy and all faults that lose hints,
+/// so that hinted handoff can be checked in isolation.
 const HINTS_ONLY_ONE_IN: u64 = 12;
 /// One in this many seeds retries writes after a long delay.
 const LATE_RETRY_ONE_IN: u64 = 4;
@@ -217,42 +217,43 @@ impl SimulationPlan {
             if kind == FaultKind::WrongSecret {
                 continue;
             }
-            let chosen = rng.next_u64().is_multiple_of(2);
-            let allowed = may_lose_data || !DATA_LOSS_FAULTS.contains(&kind);
-            if chosen && allowed {
+            let is_chosen = rng.next_u64().is_multiple_of(2);
+            let is_allowed = may_lose_data || !DATA_LOSS_FAULTS.contains(&kind);
+            if is_chosen && is_allowed {
                 plan.faults = plan.faults.with(kind);
             }
         }
         if plan.uses_ttl {
-            // Node 0 has the wrong clock, and no peer could correct it if it bootstrapped a cluster
-            // alone.
+            // Disable the isolated-bootstrap fault in TTL runs: node 0 may have a wrong clock,
+            // which no peer could correct in a single-node cluster.
             plan.faults = plan.faults.without(FaultKind::IsolatedBootstrap);
         }
         if may_lose_data && rng.next_u64().is_multiple_of(2) {
             plan.settings.durability = Durability::Os;
         }
-        let sampled = plan.faults;
-        let without = |kinds: &[FaultKind]| kinds.iter().copied().fold(sampled, FaultSet::without);
-        let class = rng.next_u64();
+        let sampled_faults = plan.faults;
+        let sampled_faults_without =
+            |kinds: &[FaultKind]| kinds.iter().copied().fold(sampled_faults, FaultSet::without);
+        let fault_profile_draw = rng.next_u64();
         let faults = if may_lose_data {
-            let rollback =
+            let rollback_fault =
                 SILENT_ROLLBACK_FAULTS[rng.next_u64() as usize % SILENT_ROLLBACK_FAULTS.len()];
-            match class % SILENT_ROLLBACK_CYCLE {
-                0 => sampled.with(rollback),
-                1 => without(&DATA_LOSS_FAULTS).with(rollback),
-                _ => without(&SILENT_ROLLBACK_FAULTS),
+            match fault_profile_draw % SILENT_ROLLBACK_CYCLE {
+                0 => sampled_faults.with(rollback_fault),
+                1 => sampled_faults_without(&DATA_LOSS_FAULTS).with(rollback_fault),
+                _ => sampled_faults_without(&SILENT_ROLLBACK_FAULTS),
             }
-        } else if class.is_multiple_of(HINTS_ONLY_ONE_IN) {
+        } else if fault_profile_draw.is_multiple_of(HINTS_ONLY_ONE_IN) {
             plan.settings.repair = NO_REPAIR;
-            without(&HINT_LOSS_FAULTS)
+            sampled_faults_without(&HINT_LOSS_FAULTS)
         } else {
-            sampled
+            sampled_faults
         };
         plan.with_faults(faults)
     }
 
-    /// Replaces the plan's faults. Switches anti-entropy on if they lose hints, and tombstone
-    /// collection off if they roll disks back.
+    /// Replaces the plan's faults. Enables anti-entropy if the faults can lose hints, and disables
+    /// tombstone GC if the faults can roll disks back.
     pub fn with_faults(mut self, faults: FaultSet) -> Self {
         self.faults = faults;
         if self.settings.repair == NO_REPAIR && faults.contains_any(&HINT_LOSS_FAULTS) {
@@ -264,8 +265,8 @@ impl SimulationPlan {
             FaultKind::LyingDisk,
             FaultKind::SnapshotRollback,
         ]) {
-            // Rolling a disk back past a tombstone GC resurrects deleted items if no reachable peer
-            // can detect the rollback. `docs/guarantees.md` documents this limit.
+            // Disable tombstone GC: rolling a disk back past a GC resurrects deleted items if no
+            // reachable peer detects the rollback. `docs/guarantees.md` documents this limitation.
             self.settings.repair.tombstone_grace_ms = NO_REPAIR.tombstone_grace_ms;
         }
         self
@@ -292,8 +293,8 @@ impl SimulationPlan {
             FaultKind::ClonedNode,
             FaultKind::IsolatedBootstrap,
         ];
-        let wipe_faults = [FaultKind::Wipe, FaultKind::SnapshotRollback];
-        let survives_wipes = self.faults.contains_any(&wipe_faults)
+        let detectable_data_loss_faults = [FaultKind::Wipe, FaultKind::SnapshotRollback];
+        let survives_wipes = self.faults.contains_any(&detectable_data_loss_faults)
             && self.settings.durability == Durability::Synced
             && !self.faults.contains_any(&unsafe_faults)
             && w >= MIN_DURABLE_ACKS;

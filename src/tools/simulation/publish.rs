@@ -21,8 +21,8 @@ const MAX_MODULE_STORE_MS: u64 = 40;
 impl Simulation {
     /// Submits a catalog change to a node. If the node is down, there is no response.
     pub fn publish(&mut self, node: usize, change: CatalogChange, timeout_ms: u64) -> RequestId {
-        self.next_request += 1;
-        let request = RequestId(self.next_request);
+        self.last_request_id += 1;
+        let request = RequestId(self.last_request_id);
         if let CatalogChange::SetReconciler { module, .. } = &change
             && self.is_up(node)
         {

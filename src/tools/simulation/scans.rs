@@ -33,7 +33,7 @@ pub struct ScanClient {
     cursor: ScanPosition,
     reverse: bool,
     /// Number of pages received.
-    pub pages: u64,
+    pub pages_received: u64,
 }
 
 impl ScanClient {
@@ -44,21 +44,21 @@ impl ScanClient {
             pending_request: None,
             cursor: ScanPosition::default(),
             reverse: false,
-            pages: 0,
+            pages_received: 0,
         }
     }
 
     /// Checks the pending page if it has arrived, then requests the next one.
     pub fn step(&mut self, sim: &mut Simulation, plan: &SimulationPlan, items: &[ItemHistory]) {
         if let Some((id, scan, sent_at_ms)) = self.pending_request.take() {
-            match sim.pages.remove(&id) {
+            match sim.scan_responses.remove(&id) {
                 // Wait only until a timeout, because a crashed node never responds.
                 None if sim.now_ms < sent_at_ms + 2 * scan.timeout_ms => {
                     self.pending_request = Some((id, scan, sent_at_ms));
                     return;
                 }
                 Some(Ok(page)) => {
-                    self.pages += 1;
+                    self.pages_received += 1;
                     check_page(sim, plan, items, &scan, &page, sent_at_ms);
                     self.cursor = page.next.unwrap_or_default();
                     if self.cursor == ScanPosition::default() {
@@ -100,8 +100,8 @@ impl ScanClient {
 impl Simulation {
     /// Sends a scan request for one page to a node.
     pub(super) fn request_page(&mut self, node: usize, scan: ScanPageRequest) -> RequestId {
-        self.next_request += 1;
-        let request = RequestId(self.next_request);
+        self.last_request_id += 1;
+        let request = RequestId(self.last_request_id);
         self.step(node, Input::ScanPage { request, params: scan });
         request
     }
@@ -158,11 +158,13 @@ pub(super) fn check_page(
             Some(_) if scan.hash_only => {}
             Some(Response::Siblings { set, .. }) => {
                 check_read(sim, plan, history, set, scan.r, true, sent_at_ms);
-                for required in quorum_write(plan, history, scan.r, sent_at_ms) {
-                    if let Some(resurrected) = find_superseded_sibling(history, required, set) {
+                for required_write in required_writes(plan, history, scan.r, sent_at_ms) {
+                    if let Some(resurrected_write) =
+                        find_superseded_sibling(history, required_write, set)
+                    {
                         sim.report_violation(3, Some(&history.item), || {
                             format!(
-                                "a scan returned write {resurrected}, which write {required} had \
+                                "a scan returned write {resurrected_write}, which write {required_write} had \
                                  replaced"
                             )
                         });
@@ -172,12 +174,12 @@ pub(super) fn check_page(
             Some(other) => sim
                 .report_violation(4, Some(&history.item), || format!("a scan returned {other:?}")),
             None if is_covered => {
-                let required = quorum_write(plan, history, scan.r, sent_at_ms);
-                if let Some(lost) = first_live_write(history, required) {
+                let required_write = required_writes(plan, history, scan.r, sent_at_ms);
+                if let Some(lost_write) = first_live_write(history, required_write) {
                     sim.report_violation(1, Some(&history.item), || {
                         format!(
                             "a scan (r={}) sent at {sent_at_ms} ms from {:?} to {:?} missed the \
-                             item, although write {lost} was acknowledged before",
+                             item, although write {lost_write} was acknowledged before",
                             scan.r, scan.position, page.next
                         )
                     });
@@ -197,8 +199,9 @@ fn find_superseded_sibling(history: &ItemHistory, write: usize, set: &SiblingSet
         let value = history.writes[write].value.as_ref();
         value.is_some() && set.siblings().any(|(_, version)| version.value.as_ref() == value)
     };
-    let seen = &history.writes[write].observed_writes;
-    (0..history.writes.len()).find(|write| seen.contains(*write) && is_returned(*write))
+    let superseded_writes = &history.writes[write].observed_writes;
+    (0..history.writes.len())
+        .find(|write| superseded_writes.contains(*write) && is_returned(*write))
 }
 
 /// Returns the first of `writes` that is neither a delete nor superseded, if any.
@@ -213,17 +216,17 @@ fn first_live_write(history: &ItemHistory, writes: Vec<usize>) -> Option<usize> 
 }
 
 /// Returns the writes that a strict-quorum read of `r` replicas must observe.
-fn quorum_write(
+fn required_writes(
     plan: &SimulationPlan,
     history: &ItemHistory,
     r: u32,
     sent_at_ms: u64,
 ) -> Vec<usize> {
     let n = history.table.n.min(plan.settings.nodes as u32);
-    let strict = history.quorum_writes.iter();
-    strict
+    let quorum_writes = history.quorum_writes.iter();
+    quorum_writes
         .filter(|quorum_write| quorum_write.w + r > n && quorum_write.acked_at_ms < sent_at_ms)
         .filter(|quorum_write| plan.guarantees_quorum_reads(quorum_write.w))
-        .map(|quorum_write| quorum_write.write)
+        .map(|quorum_write| quorum_write.write_index)
         .collect()
 }

@@ -10,8 +10,8 @@ use crate::plan::{SimulationPlan, Tempo};
 /// Arbitrary seeds to run with stress timing (`Tempo::Hectic`).
 pub const HECTIC_SEEDS: std::ops::Range<u64> = 0..24;
 pub const CALM_SEEDS: std::ops::Range<u64> = 0..4;
-/// Seeds that trigger rare faults: `twin`, `lying-disk`, and `snapshot` without and with a strict
-/// table.
+/// Seeds that trigger rare faults: a cloned node, a disk that ignores fsync, and a rollback to a
+/// disk snapshot (without and with a strict table).
 const RARE_FAULT_SEEDS: [u64; 4] = [30, 31, 4_285, 4_569];
 /// Simulated duration of each run in `CALM_SEEDS`.
 const CALM_DURATION_MS: u64 = 180_000;
@@ -210,7 +210,8 @@ mod tests {
                 failed.push(format!("{}: {violation}", replay_command(seed, &plan)));
                 continue;
             }
-            // A shrunk regression plan may be too short to acknowledge many writes.
+            // Exempt regression seeds from the progress check: their minimized runs may be too
+            // short to acknowledge many writes.
             let is_shrunk = REGRESSION_SEEDS.iter().any(|failed| failed.seed == seed);
             assert!(
                 result.acknowledged_writes > 30 || is_shrunk,
@@ -232,7 +233,7 @@ mod tests {
         );
         println!("checks: {}", format_counts(coverage.checks()));
         println!("exemptions: {}", format_counts(coverage.exemptions()));
-        let never_ran = coverage.never_ran();
+        let never_ran = coverage.unevaluated_checks();
         assert!(never_ran.is_empty(), "checks that never ran: {never_ran:?}");
         total
     }
@@ -248,9 +249,10 @@ mod tests {
     #[ignore = "full tier"]
     fn the_invariants_hold_under_faults() {
         let total = assert_all_pass(&plans());
-        let missing = FaultKind::ALL.into_iter();
-        let missing: Vec<_> = missing.filter(|kind| !total.faults.contains_key(kind)).collect();
-        assert!(missing.is_empty(), "faults that never occurred: {missing:?}");
+        let missing_faults = FaultKind::ALL.into_iter();
+        let missing_faults: Vec<_> =
+            missing_faults.filter(|kind| !total.faults.contains_key(kind)).collect();
+        assert!(missing_faults.is_empty(), "faults that never occurred: {missing_faults:?}");
     }
 
     /// In this run two nodes leave while their anti-entropy sessions are stalled. If the sessions

@@ -53,12 +53,12 @@ impl Simulation {
         self.wait_for_full_replication(false)
     }
 
-    /// Sends a strict request to a node, or returns `None` if it is down. The node need not have
-    /// the table in its catalog, as with the internal table of table names.
+    /// Sends a strict table request to a node. Returns `None` if the node is down. The table need
+    /// not be in that node's catalog.
     fn send_strict_request(&mut self, node: usize, item: StrictItemRequest) -> Option<RequestId> {
         self.machine(node)?;
-        self.next_request += 1;
-        let (request, item) = (RequestId(self.next_request), Box::new(item));
+        self.last_request_id += 1;
+        let (request, item) = (RequestId(self.last_request_id), Box::new(item));
         if let Some(tracer) = &mut self.tracer {
             tracer.on_request(request, &item.key);
         }
@@ -74,7 +74,8 @@ impl Simulation {
         Some(request)
     }
 
-    /// Delivers a strict request to a node, marking it as expired if a long pause delayed it.
+    /// Delivers a strict table request to a node. Marks the request as expired if it waited through
+    /// a long process pause.
     pub(super) fn on_strict_request(&mut self, node: usize, mut input: Input, sent_at_ms: u64) {
         if self.now_ms >= sent_at_ms + PAUSE_THRESHOLD_MS {
             input.expire();
@@ -99,8 +100,8 @@ impl Simulation {
         assert!(!is_duplicate, "duplicate response to a strict request");
     }
 
-    /// Restarts a node with an empty strict store if it has detected that the store was rolled
-    /// back.
+    /// Restarts a node with an empty Raft store if the node has detected that its Raft data was
+    /// rolled back.
     pub(super) fn reset_if_outdated(&mut self, node: usize) {
         if self.machine(node).is_some_and(|machine| machine.is_strict_outdated()) {
             self.terminate(node, false);
@@ -121,8 +122,8 @@ impl Simulation {
         self.strict_store_resets += 1;
     }
 
-    /// Corrupts the strict item that `choice` selects on one node, unless one of its replicas is
-    /// already corrupt.
+    /// Corrupts one node's copy of a strict table item, selected by the random number `choice`.
+    /// Does nothing if a copy of that item is already corrupt.
     pub(super) fn corrupt_strict_item(&mut self, node: usize, choice: u64) {
         let location = choice as usize % self.strict_items.len().max(1);
         let Some(location) = self.strict_items.get(location) else {
@@ -155,7 +156,8 @@ impl Simulation {
         groups.into_iter().find(|stored_group| stored_group.group == group)
     }
 
-    /// Returns a node's applied index for a Raft group, or `None` if it is not a full replica.
+    /// Returns a node's applied index for a Raft group, or `None` if the node does not hold all of
+    /// the group's data.
     fn applied_index(&self, node: usize, group: Partition) -> Option<u64> {
         let stored_group = self.stored_group(node, group)?;
         stored_group.missing.is_none().then_some(stored_group.applied.0)
@@ -271,8 +273,8 @@ mod tests {
     use crate::plan::{SimulationPlan, Tempo};
     use crate::settings::SimSettings;
 
-    /// In this run, one node is wiped while another is replaced by a witness, which then becomes
-    /// leader.
+    /// In this run, one node is wiped while another is replaced by a witness (a Raft voter without
+    /// the table's data), which then becomes leader.
     #[test]
     #[ignore = "full tier"]
     fn witness_transfers_leadership_if_first_commit_needs_lagging_member() {
@@ -285,7 +287,7 @@ mod tests {
 
     #[test]
     fn quiescent_group_replaces_leader_removed_before_failure_detection() {
-        for step in 1..5 {
+        for remover_offset in 1..5 {
             // Use one partition. Otherwise the followers would detect the failure through another
             // Raft group.
             let settings = SimSettings {
@@ -305,13 +307,14 @@ mod tests {
                 attempt: None,
                 timeout_ms: 5_000,
             };
-            // A Raft group elects a leader only on its first request.
+            // Send a read to trigger an election: a Raft group elects a leader only on its first
+            // request.
             sim.send_strict_request(0, read);
             sim.run(5_000);
-            let first = sim.preference_list(TABLE, &[0])[0];
-            let leader = (0..5).find(|node| sim.node_id(*node) == first);
+            let first_primary = sim.preference_list(TABLE, &[0])[0];
+            let leader = (0..5).find(|node| sim.node_id(*node) == first_primary);
             let leader = leader.expect("the first owner leads");
-            let remover = (leader + step) % 5;
+            let remover = (leader + remover_offset) % 5;
             // Only one node sees "connection refused". It removes the leader and gossips the
             // removal to the others.
             let others = (0..5).filter(|node| *node != remover);

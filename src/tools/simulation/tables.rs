@@ -23,9 +23,9 @@ pub const UNION_TABLE: &str = "union";
 /// missed writes.
 const COLD_TABLE: &str = "cold";
 /// A table without a reconciler, with five replicas.
-const WIDE_TABLE: &str = "wide";
+const FIVE_REPLICA_TABLE: &str = "wide";
 /// A table without a reconciler, with two replicas.
-const PAIR_TABLE: &str = "pair";
+const TWO_REPLICA_TABLE: &str = "pair";
 /// A table without a reconciler whose causal contexts are truncated to a few actors.
 const SHORT_CONTEXT_TABLE: &str = "short";
 /// A table of CRDT sets of lines, updated by operations.
@@ -79,13 +79,13 @@ pub const TABLES: [SimTable; 8] = [
         key_count: 20,
     },
     SimTable {
-        name: WIDE_TABLE,
+        name: FIVE_REPLICA_TABLE,
         n: 5,
         kind: WorkloadKind::Register { truncates_context: false },
         key_count: 1,
     },
     SimTable {
-        name: PAIR_TABLE,
+        name: TWO_REPLICA_TABLE,
         n: 2,
         kind: WorkloadKind::Register { truncates_context: false },
         key_count: 1,
@@ -122,7 +122,8 @@ impl Simulation {
         ring.preference(ring.partition(position)).to_vec()
     }
 
-    /// Returns an item's primaries, each with the incarnation of its disk.
+    /// Returns the node id and store incarnation of each primary replica of an item. The
+    /// incarnation changes when a disk is wiped.
     pub fn primary_disks(&self, table: SimTable, key: &[u8]) -> BTreeSet<(NodeId, u64)> {
         let mut primaries = self.preference_list(table.name, key);
         primaries.truncate(table.n as usize);

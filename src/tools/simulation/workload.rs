@@ -47,7 +47,8 @@ struct ClientItemState {
 }
 
 impl ClientItemState {
-    /// Creates the client state for an item that is not a set of lines.
+    /// Creates a client's state for a register item, leaving the `lines` field of the shopping-cart
+    /// workload empty.
     fn new(context: Context, observed_writes: WriteSet) -> Self {
         ClientItemState { context, observed_writes, lines: String::new() }
     }
@@ -55,8 +56,8 @@ impl ClientItemState {
 
 #[derive(Clone)]
 struct PendingRequest {
-    item: usize,
-    client: usize,
+    item_index: usize,
+    client_index: usize,
     sent_at_ms: u64,
     r: u32,
     w: u32,
@@ -91,8 +92,8 @@ struct RetryableRequest {
     expires_at_us: Option<u64>,
 }
 
-/// Number of operations between a write and its late retry. In that time, the hot item receives
-/// more writes than its context retains idempotency keys for.
+/// Number of operations between a write and its delayed retry. Large enough that later writes to
+/// the hot item evict the write's idempotency key from the item's causal context.
 const LATE_RETRY_DELAY_OPS: u64 = 150;
 
 /// The state of one simulation run: cluster, clients, fault injector and item histories.
@@ -101,9 +102,9 @@ pub struct WorkloadRun {
     pub sim: Simulation,
     pub items: Vec<ItemHistory>,
     pub nemesis: Nemesis,
-    pub operations: u64,
-    pub acknowledged: u64,
-    pub unavailable: u64,
+    pub operation_count: u64,
+    pub acknowledged_writes: u64,
+    pub rejected_requests: u64,
     rng: SeededRng,
     /// Index of the most frequently accessed item.
     hot_item: usize,
@@ -111,14 +112,14 @@ pub struct WorkloadRun {
     warm_items: Vec<usize>,
     cold_items: Vec<usize>,
     client_states: Vec<Vec<ClientItemState>>,
-    pending: BTreeMap<RequestId, PendingRequest>,
-    /// Writes queued for a late retry, each with the disks of the item's primaries at the first
-    /// attempt.
+    pending_requests: BTreeMap<RequestId, PendingRequest>,
+    /// Writes waiting for a delayed retry. Each is paired with the item's primary replicas (node
+    /// id, store incarnation) at the time of the first attempt.
     late_retries: VecDeque<(RetryableRequest, BTreeSet<(NodeId, u64)>)>,
     scanner: ScanClient,
     pub change_consumer: Option<FeedConsumer>,
-    pub backup: Option<BackupClient>,
-    pub strict: Option<StrictClients>,
+    pub backup_client: Option<BackupClient>,
+    pub strict_clients: Option<StrictClients>,
 }
 
 impl WorkloadRun {
@@ -137,27 +138,27 @@ impl WorkloadRun {
         let change_consumer =
             if plan.reads_change_feed { Some(FeedConsumer::new(seed, &mut sim)?) } else { None };
         let strict = plan.strict.then(|| StrictClients::new(seed, &mut sim));
-        let strict = strict.transpose()?;
+        let strict_clients = strict.transpose()?;
         let nemesis = Nemesis::new(seed, plan.faults, plan.fault_interval_ms(), &mut sim);
         Ok(WorkloadRun {
             plan,
             sim,
             nemesis,
-            operations: 0,
-            acknowledged: 0,
-            unavailable: 0,
+            operation_count: 0,
+            acknowledged_writes: 0,
+            rejected_requests: 0,
             rng: SeededRng::from_seed(seed ^ 0x6b69_6e66_6f6c_6421),
             hot_item: warm_items[(seed % warm_items.len() as u64) as usize],
             warm_items,
             cold_items,
             client_states: vec![vec![ClientItemState::default(); items.len()]; plan.clients],
             items,
-            pending: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             late_retries: VecDeque::new(),
             scanner: ScanClient::new(seed),
             change_consumer,
-            backup: plan.runs_backups.then(|| BackupClient::new(seed)),
-            strict,
+            backup_client: plan.runs_backups.then(|| BackupClient::new(seed)),
+            strict_clients,
         })
     }
 
@@ -188,7 +189,7 @@ impl WorkloadRun {
             if let Some(change_consumer) = &mut self.change_consumer {
                 change_consumer.step(&mut self.sim);
             }
-            if let Some(backup) = &mut self.backup {
+            if let Some(backup) = &mut self.backup_client {
                 backup.step(&mut self.sim, &self.plan, &self.items);
             }
             let random = self.rng.next_u64();
@@ -204,7 +205,7 @@ impl WorkloadRun {
     /// Advances the strict table's clients, if any. They only start requests if
     /// `start_new_requests` is set.
     fn step_strict_clients(&mut self, start_new_requests: bool) {
-        if let Some(clients) = &mut self.strict {
+        if let Some(clients) = &mut self.strict_clients {
             clients.step(&mut self.sim, start_new_requests);
         }
     }
@@ -214,7 +215,7 @@ impl WorkloadRun {
     fn rebuild_node(&mut self) {
         self.nemesis.heal_all(&mut self.sim);
         self.sim.heal();
-        // These requests overlap with the start of the rebuild.
+        // Keep sending client requests, so that they overlap with the start of the rebuild.
         for _ in 0..REQUESTS_DURING_REBUILD {
             self.send_random_request();
             self.step_strict_clients(true);
@@ -256,41 +257,41 @@ impl WorkloadRun {
 
     /// Sends a random request from a random client to a random node, unless that node is down.
     fn send_random_request(&mut self) {
-        let client = self.random_index(self.plan.clients);
-        let item = self.choose_item();
+        let client_index = self.random_index(self.plan.clients);
+        let item_index = self.choose_item();
         let node = self.random_index(self.sim.len());
         if !self.sim.is_up(node) {
             return;
         }
-        let n = self.items[item].table.n.min(self.plan.settings.nodes as u32) as usize;
+        let n = self.items[item_index].table.n.min(self.plan.settings.nodes as u32) as usize;
         let (r, w) = (1 + self.random_index(n) as u32, 1 + self.random_index(n) as u32);
         let strict = self.random_index(3) == 0;
-        self.operations += 1;
-        let (operation, kind) = match self.items[item].table.kind {
-            WorkloadKind::Register { .. } => self.next_register_operation(client, item),
-            WorkloadKind::Lines => self.next_lines_operation(client, item),
+        self.operation_count += 1;
+        let (operation, kind) = match self.items[item_index].table.kind {
+            WorkloadKind::Register { .. } => self.next_register_operation(client_index, item_index),
+            WorkloadKind::Lines => self.next_lines_operation(client_index, item_index),
             WorkloadKind::Set => {
-                let line = format!("{client}.{}", self.operations);
-                self.items[item].lines_sent.insert(line.clone());
+                let line = format!("{client_index}.{}", self.operation_count);
+                self.items[item_index].lines_sent.insert(line.clone());
                 let body = Bytes::from(line.clone());
                 (ItemOperation::ApplyOperation { operation: body }, OperationKind::AddLine { line })
             }
             WorkloadKind::Counter => self.next_counter_operation(),
         };
         let sent_at_ms = self.sim.now_ms;
-        let idempotency = self.idempotency_record(item, &kind);
-        let pending = PendingRequest { item, client, sent_at_ms, r, w, strict, kind };
+        let idempotency = self.idempotency_record(item_index, &kind);
+        let pending = PendingRequest { item_index, client_index, sent_at_ms, r, w, strict, kind };
         // Send the retry concurrently to another node, like a client that never saw the first
         // response.
         let retry_node = idempotency.map(|_| (node + 1) % self.sim.len());
         let expires_at_us = match pending.kind {
             OperationKind::Write { write, .. } if self.plan.uses_ttl => {
-                Some(expiry::to_expiry_us(self.items[item].writes[write].expires_at_ms))
+                Some(expiry::to_expiry_us(self.items[item_index].writes[write].expires_at_ms))
             }
             _ => None,
         };
         let retryable = RetryableRequest {
-            retry_at_operation: self.operations + LATE_RETRY_DELAY_OPS,
+            retry_at_operation: self.operation_count + LATE_RETRY_DELAY_OPS,
             pending,
             operation,
             idempotency,
@@ -300,7 +301,7 @@ impl WorkloadRun {
             self.send(node, retryable.clone());
         }
         if self.plan.late_retries && idempotency.is_some() {
-            self.late_retries.push_back((retryable, self.primary_disks(item)));
+            self.late_retries.push_back((retryable, self.primary_disks(item_index)));
         }
         self.send_due_retry(node);
     }
@@ -312,13 +313,14 @@ impl WorkloadRun {
 
     /// Retries the oldest queued write on `node`, if the retry is due.
     fn send_due_retry(&mut self, node: usize) {
-        let now = self.operations;
-        let Some((retry, primaries)) =
-            self.late_retries.pop_front_if(|(retry, _)| retry.retry_at_operation <= now)
+        let operation_count = self.operation_count;
+        let Some((retry, primaries)) = self
+            .late_retries
+            .pop_front_if(|(retry, _)| retry.retry_at_operation <= operation_count)
         else {
             return;
         };
-        let item = retry.pending.item;
+        let item = retry.pending.item_index;
         if let OperationKind::Write { write, .. } = retry.pending.kind {
             self.items[item].writes[write].late_retry = Some(LateRetry {
                 sent_ms: self.sim.now_ms,
@@ -330,7 +332,7 @@ impl WorkloadRun {
 
     /// Sends the first attempt or a retry of a request to a node.
     fn send(&mut self, node: usize, retryable: RetryableRequest) {
-        let history = &self.items[retryable.pending.item];
+        let history = &self.items[retryable.pending.item_index];
         let (table, key) = (history.table.name, history.key.clone());
         let PendingRequest { r, w, strict: strict_quorum, .. } = retryable.pending;
         let id = self.sim.send_request(node, table, &key, |request| ItemRequest {
@@ -342,27 +344,28 @@ impl WorkloadRun {
             expires_at_us: retryable.expires_at_us,
             ..request
         });
-        self.pending.insert(id, retryable.pending);
+        self.pending_requests.insert(id, retryable.pending);
     }
 
     /// Returns true if the current operation is to be sent twice: every third one, if the plan
     /// enables retries.
     fn should_duplicate(&self) -> bool {
-        self.plan.duplicate_writes && self.operations.is_multiple_of(3)
+        self.plan.duplicate_writes && self.operation_count.is_multiple_of(3)
     }
 
     /// Returns the idempotency record for a write that will be retried, or `None` for other
     /// requests.
     fn idempotency_record(&self, item: usize, kind: &OperationKind) -> Option<IdempotencyRecord> {
-        let needs_key = match kind {
+        let needs_idempotency_key = match kind {
             OperationKind::Write { .. } | OperationKind::AddLine { .. } => {
                 self.plan.late_retries || self.should_duplicate()
             }
             OperationKind::Increment { .. } => self.should_duplicate(),
             OperationKind::Read => false,
         };
-        let key = self.operations.to_be_bytes();
-        needs_key.then(|| IdempotencyRecord::new(&self.items[item].item, &key, &[b"write"]))
+        let idempotency_key = self.operation_count.to_be_bytes();
+        needs_idempotency_key
+            .then(|| IdempotencyRecord::new(&self.items[item].item, &idempotency_key, &[b"write"]))
     }
 
     fn next_register_operation(
@@ -380,8 +383,8 @@ impl WorkloadRun {
         // Delete more often in runs with scans, which need many deletions that a replica has
         // missed.
         let delete_one_in = if self.plan.runs_scans { 2 } else { 8 };
-        let value =
-            (self.random_index(delete_one_in) > 0).then(|| format!("{client}.{}", self.operations));
+        let value = (self.random_index(delete_one_in) > 0)
+            .then(|| format!("{client}.{}", self.operation_count));
         let value = value.map(Bytes::from);
         let expires_at_ms = if self.plan.uses_ttl {
             expiry::random_expiry_ms(self.sim.now_ms, self.rng.next_u64())
@@ -424,7 +427,7 @@ impl WorkloadRun {
             0 => ClientItemState::default(),
             _ => self.client_states[client][item].clone(),
         };
-        let line = format!("{client}.{}", self.operations);
+        let line = format!("{client}.{}", self.operation_count);
         self.items[item].lines_sent.insert(line.clone());
         let value = Bytes::from(format!("{}\n{line}", client_state.lines));
         let operation = ItemOperation::Put {
@@ -439,7 +442,7 @@ impl WorkloadRun {
     fn next_counter_operation(&mut self) -> (ItemOperation, OperationKind) {
         let amount = self.random_index(20) as i64 - 5;
         let operation = Bytes::from(amount.to_string());
-        let duplicate_id = self.should_duplicate().then_some(self.operations);
+        let duplicate_id = self.should_duplicate().then_some(self.operation_count);
         let kind = OperationKind::Increment { amount, duplicate_id };
         match self.random_index(4) {
             0 => (ItemOperation::Get { raw: false }, OperationKind::Read),
@@ -449,18 +452,18 @@ impl WorkloadRun {
 
     fn collect_responses(&mut self) {
         for (id, response) in std::mem::take(&mut self.sim.responses) {
-            if let Some(pending) = self.pending.remove(&id) {
+            if let Some(pending) = self.pending_requests.remove(&id) {
                 self.on_response(pending, response);
             }
         }
     }
 
     fn on_rejection(&mut self, pending: &PendingRequest, rejection: &Rejection) {
-        self.unavailable += 1;
+        self.rejected_requests += 1;
         if let OperationKind::Increment { amount, duplicate_id } = pending.kind
             && may_be_stored(rejection)
         {
-            self.items[pending.item].record_increment(amount, duplicate_id, false);
+            self.items[pending.item_index].record_increment(amount, duplicate_id, false);
         }
     }
 
@@ -468,15 +471,15 @@ impl WorkloadRun {
         if let Response::Rejected(rejection) = &response {
             return self.on_rejection(&pending, rejection);
         }
-        let history = &mut self.items[pending.item];
-        let client_state = &mut self.client_states[pending.client][pending.item];
+        let history = &mut self.items[pending.item_index];
+        let client_state = &mut self.client_states[pending.client_index][pending.item_index];
         let must_survive = !self.plan.may_lose_data() || pending.w >= MIN_DURABLE_ACKS;
         match (pending.kind, response) {
             (
                 OperationKind::Write { write, mut observed_writes },
                 Response::Written { context },
             ) => {
-                self.acknowledged += 1;
+                self.acknowledged_writes += 1;
                 history.writes[write].acknowledged = true;
                 history.writes[write].must_survive = must_survive;
                 if pending.strict {
@@ -517,17 +520,18 @@ impl WorkloadRun {
                 *client_state = ClientItemState::new(context, observed_writes);
             }
             (OperationKind::AddLine { line }, Response::Written { .. } | Response::Value(_)) => {
-                self.acknowledged += 1;
+                self.acknowledged_writes += 1;
                 if must_survive {
                     history.lines_acknowledged.insert(line);
                 }
             }
-            // A retry returns unmerged siblings if the node's modules are failing.
+            // Count a response with siblings as an acknowledgement too: a retried increment returns
+            // unmerged siblings if the node's merge module is failing.
             (
                 OperationKind::Increment { amount, duplicate_id },
                 Response::Value(_) | Response::Siblings { .. },
             ) => {
-                self.acknowledged += 1;
+                self.acknowledged_writes += 1;
                 history.record_increment(amount, duplicate_id, must_survive);
             }
             _ => {}
@@ -536,9 +540,9 @@ impl WorkloadRun {
 
     /// Records the requests still pending at the end of the run as indeterminate.
     pub fn abandon_pending_requests(&mut self) {
-        for (_, pending) in std::mem::take(&mut self.pending) {
+        for (_, pending) in std::mem::take(&mut self.pending_requests) {
             if let OperationKind::Increment { amount, duplicate_id } = pending.kind {
-                self.items[pending.item].record_increment(amount, duplicate_id, false);
+                self.items[pending.item_index].record_increment(amount, duplicate_id, false);
             }
         }
         self.items.iter_mut().for_each(ItemHistory::finalize_duplicates);

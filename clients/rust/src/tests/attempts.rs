@@ -24,11 +24,11 @@ fn scripted_server(responses: Vec<fn() -> MockResponse>) -> MockServer {
     })
 }
 
-fn success() -> MockResponse {
+fn success_response() -> MockResponse {
     mock_response(204, &[(CONTEXT, "c"), (ETAG, "\"a\""), (VERSION, "7")], "")
 }
 
-fn overloaded() -> MockResponse {
+fn overloaded_response() -> MockResponse {
     let body = r#"{"code":"overloaded","stored":"no"}"#;
     mock_response(503, &[(RETRY_AFTER, "0")], body)
 }
@@ -48,7 +48,13 @@ fn retry_headers(server: &MockServer) -> Vec<(Option<String>, Option<String>)> {
 
 #[tokio::test]
 async fn retries_carry_attempt_number_and_first_sent_time() {
-    let server = scripted_server(vec![overloaded, overloaded, success, overloaded, success]);
+    let server = scripted_server(vec![
+        overloaded_response,
+        overloaded_response,
+        success_response,
+        overloaded_response,
+        success_response,
+    ]);
     let client = Client::new(&server.url).unwrap();
     let table = client.table("t");
     table.put("k", "v").await.expect("written");
@@ -63,7 +69,8 @@ async fn retries_carry_attempt_number_and_first_sent_time() {
         "{sent_times:?}"
     );
     assert_eq!((&sent_times[1], &sent_times[3]), (&sent_times[2], &sent_times[4]));
-    // A caller-supplied key may have been sent before, so the retry headers are omitted.
+    // With a caller-supplied idempotency key, the write may have been sent before, so the client
+    // omits the attempt number and first-sent headers.
     table.put("k", "v").idempotency_key("mine").await.expect("written");
     assert_eq!(retry_headers(&server).pop(), Some((None, None)));
 }
@@ -81,7 +88,7 @@ async fn retry_headers_are_omitted_after_legacy_node_warning() {
 
 #[tokio::test]
 async fn conditional_write_sends_headers_and_returns_etag_and_version() {
-    let server = scripted_server(vec![success]);
+    let server = scripted_server(vec![success_response]);
     let client = Client::new(&server.url).unwrap();
     let table = client.table("t");
     let context = table.put("k", "v").if_absent().await.expect("written");
@@ -112,16 +119,18 @@ async fn failed_put(responses: Vec<fn() -> MockResponse>) -> (ErrorKind, Problem
 async fn error_kind_reflects_outcome_of_all_attempts() {
     let precondition_failed =
         || mock_response(412, &[], r#"{"code":"precondition_failed","stored":"no"}"#);
-    let forgotten = || mock_response(409, &[], r#"{"code":"outcome_forgotten","stored":"no"}"#);
-    let forbidden = || mock_response(409, &[], r#"{"code":"operation_refused","stored":"no"}"#);
+    let outcome_forgotten =
+        || mock_response(409, &[], r#"{"code":"outcome_forgotten","stored":"no"}"#);
+    let operation_rejected =
+        || mock_response(409, &[], r#"{"code":"operation_refused","stored":"no"}"#);
     let bad_gateway = || mock_response(502, &[], "<html>");
     for (responses, kind, may_be_stored) in [
         (vec![outcome_unknown as fn() -> MockResponse], ErrorKind::OutcomeUnknown, true),
-        (vec![bad_gateway, overloaded], ErrorKind::OutcomeUnknown, true),
-        (vec![overloaded], ErrorKind::Other, false),
+        (vec![bad_gateway, overloaded_response], ErrorKind::OutcomeUnknown, true),
+        (vec![overloaded_response], ErrorKind::Other, false),
         (vec![outcome_unknown, precondition_failed], ErrorKind::PreconditionFailed, false),
-        (vec![outcome_unknown, forbidden], ErrorKind::OperationRefused, false),
-        (vec![outcome_unknown, forgotten], ErrorKind::OutcomeForgotten, true),
+        (vec![outcome_unknown, operation_rejected], ErrorKind::OperationRefused, false),
+        (vec![outcome_unknown, outcome_forgotten], ErrorKind::OutcomeForgotten, true),
     ] {
         let (actual_kind, problem) = failed_put(responses).await;
         assert_eq!((actual_kind, problem.may_be_stored()), (kind, may_be_stored), "{problem}");
@@ -130,11 +139,11 @@ async fn error_kind_reflects_outcome_of_all_attempts() {
 
 #[tokio::test]
 async fn precondition_failure_exposes_current_item() {
-    let (_, absent) = failed_put(vec![|| {
+    let (_, absent_item_problem) = failed_put(vec![|| {
         mock_response(412, &[(CONTEXT, "c")], r#"{"code":"precondition_failed"}"#)
     }])
     .await;
-    let item = absent.item().expect("item is reported as absent");
+    let item = absent_item_problem.item().expect("item is reported as absent");
     assert_eq!((&item.found, item.version()), (&Found::Absent, None));
 
     let (_, without_item) = failed_put(vec![|| {
@@ -193,18 +202,21 @@ fn finality_after_two_attempts(results: &[(usize, u16)]) -> Vec<bool> {
 #[test]
 fn rejection_of_superseded_attempt_is_not_final() {
     // Attempt 1 is the health probe sent between the two write attempts.
-    let (first, second) = (0, 2);
+    let (first_attempt, second_attempt) = (0, 2);
     for status in [404, 409, 412] {
-        assert_eq!(finality_after_two_attempts(&[(first, status), (second, 204)]), [false, true]);
-        assert_eq!(finality_after_two_attempts(&[(second, status)]), [true]);
+        assert_eq!(
+            finality_after_two_attempts(&[(first_attempt, status), (second_attempt, 204)]),
+            [false, true]
+        );
+        assert_eq!(finality_after_two_attempts(&[(second_attempt, status)]), [true]);
     }
-    assert_eq!(finality_after_two_attempts(&[(first, 204)]), [true]);
+    assert_eq!(finality_after_two_attempts(&[(first_attempt, 204)]), [true]);
 }
 
 #[tokio::test]
 async fn write_to_hung_node_has_unknown_outcome() {
-    let (_hanging, hung) = listen();
-    let endpoints = format!("{hung},{}", unused_url());
+    let (_hung_listener, hung_url) = listen();
+    let endpoints = format!("{hung_url},{}", unused_url());
     let client = Client::with_timeout(&endpoints, Duration::from_millis(50)).unwrap();
     let error = client.table("t").put("k", "v").await.expect_err("no answer");
     assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");

@@ -47,9 +47,9 @@ impl SimulatedCluster {
 
     /// Simulates one call in which healthy nodes respond after `latency`, and returns its duration.
     fn send(&mut self, profile: RequestProfile, latency: Duration, status: u16) -> Duration {
-        let started = self.now;
-        let mut retry_state = RetryState::new(&self.health, profile, started, || 1.0);
-        let (mut pending_responses, mut count) = (Vec::new(), 0);
+        let started_at = self.now;
+        let mut retry_state = RetryState::new(&self.health, profile, started_at, || 1.0);
+        let (mut pending_responses, mut attempt_index) = (Vec::new(), 0);
         let order = || {
             let mut order = vec![0, 1, 2];
             order.sort_by_key(|node| self.health.is_suspected(*node));
@@ -68,9 +68,9 @@ impl SimulatedCluster {
                     }
                 };
                 if !self.hung_nodes.contains(&node) {
-                    pending_responses.push((self.now + latency, count));
+                    pending_responses.push((self.now + latency, attempt_index));
                 }
-                count += 1;
+                attempt_index += 1;
             }
             pending_responses.sort();
             match pending_responses.first().copied() {
@@ -89,7 +89,7 @@ impl SimulatedCluster {
                 _ => self.now = step.wait_until,
             }
         }
-        self.now - started
+        self.now - started_at
     }
 }
 

@@ -79,8 +79,8 @@ async fn batch_returns_one_result_per_request() {
     let received = server.requests.lock().unwrap()[0].clone();
     let text = String::from_utf8(received.body.to_vec()).unwrap();
     assert!(text.contains(r#""value":{"n": 1.10}"#), "{text}");
-    let sent: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-    let put = &sent["requests"][1]["put"];
+    let sent_body: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+    let put = &sent_body["requests"][1]["put"];
     assert_eq!((&put["context"], &put["idempotency_key"]), (&"seen".into(), &"k".into()));
     assert!(Ask::operate("t", "e", "{").is_err());
 }
@@ -109,8 +109,8 @@ async fn only_failed_batch_entries_are_retried() {
     assert_eq!(contexts.collect::<Vec<_>>(), ["a", "b"]);
     let received = server.requests.lock().unwrap();
     let key = |request: &RecordedRequest, index: usize| {
-        let sent: serde_json::Value = serde_json::from_slice(&request.body).expect("JSON");
-        sent["requests"][index]["put"]["idempotency_key"].as_str().map(str::to_owned)
+        let sent_body: serde_json::Value = serde_json::from_slice(&request.body).expect("JSON");
+        sent_body["requests"][index]["put"]["idempotency_key"].as_str().map(str::to_owned)
     };
     assert!(key(&received[0], 1).is_some());
     assert_eq!(key(&received[0], 1), key(&received[1], 0));

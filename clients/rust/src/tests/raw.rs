@@ -112,7 +112,7 @@ async fn maximum_timeout_does_not_overflow() {
 
 #[tokio::test]
 async fn raw_write_does_not_fail_over_once_sent() {
-    let (faulty_listener, first) = listen();
+    let (faulty_listener, first_url) = listen();
     let acceptor = faulty_listener.acceptor(None).unwrap();
     tokio::spawn(async move {
         let (stream, _) = acceptor.accept().await.unwrap();
@@ -120,22 +120,22 @@ async fn raw_write_does_not_fail_over_once_sent() {
         // Read part of the request, then close the connection without responding.
         stream.read_exact(&mut [0; 4]).await.unwrap();
     });
-    let second = echo_server();
-    let client = Client::new(&format!("{first},{}", second.url)).unwrap();
+    let second_server = echo_server();
+    let client = Client::new(&format!("{first_url},{}", second_server.url)).unwrap();
     // Skip the initial health probe, so that the write goes to the first endpoint.
     client.inner.has_probed.store(true, Ordering::Relaxed);
     let error = client.put("/x", "y").await.unwrap_err();
     assert!(matches!(error, ClientError::Broken { .. }), "{error}");
-    assert_eq!(second.connections(), 0);
+    assert_eq!(second_server.connections(), 0);
 }
 
 #[tokio::test]
 async fn initial_probe_skips_hung_endpoint() {
-    let (_hanging, first) = listen();
-    let second = echo_server();
-    let client = Client::new(&format!("{first},{}", second.url)).unwrap();
+    let (_hung_listener, first_url) = listen();
+    let second_server = echo_server();
+    let client = Client::new(&format!("{first_url},{}", second_server.url)).unwrap();
     client.put("/x", "y").await.unwrap();
-    assert_eq!(second.connections(), 1);
+    assert_eq!(second_server.connections(), 1);
 }
 
 /// Starts a server that sends one response per connection and then closes it without a `Connection:
@@ -180,7 +180,7 @@ async fn closed_pooled_connection_is_replaced() {
 
 #[tokio::test]
 async fn request_to_silent_server_times_out() {
-    let (_silent, url) = listen();
+    let (_silent_listener, url) = listen();
     let client = Client::with_timeout(&url, Duration::from_millis(20)).unwrap();
     let error = client.get("/x").await.unwrap_err();
     assert!(matches!(error, ClientError::TimedOut { .. }), "{error}");
@@ -188,7 +188,7 @@ async fn request_to_silent_server_times_out() {
 
 #[test]
 fn endpoint_syntax_is_validated() {
-    for (good, url) in [
+    for (valid_endpoint, url) in [
         ("http://127.0.0.1:8101", "http://127.0.0.1:8101"),
         ("http://[::1]:8101/", "http://[::1]:8101"),
         ("node-a:8101", "http://node-a:8101"),
@@ -196,10 +196,12 @@ fn endpoint_syntax_is_validated() {
         ("https://proxy/store/eu/", "https://proxy/store/eu"),
         ("https://[::1]:8443", "https://[::1]:8443"),
     ] {
-        assert_eq!(Endpoint::parse(good, &Access::default()).unwrap().url, url);
+        assert_eq!(Endpoint::parse(valid_endpoint, &Access::default()).unwrap().url, url);
     }
-    for bad in ["", "https://h_:1:2", "ftp://h:1", "h", "http://h:1/a?b", "u@h:1", "h:x"] {
-        let text = Client::new(bad).err().expect(bad).to_string();
+    for invalid_endpoint in
+        ["", "https://h_:1:2", "ftp://h:1", "h", "http://h:1/a?b", "u@h:1", "h:x"]
+    {
+        let text = Client::new(invalid_endpoint).err().expect(invalid_endpoint).to_string();
         assert!(text.contains("http://127.0.0.1:8101"), "{text}");
     }
 }
@@ -213,8 +215,11 @@ fn problem_is_parsed_or_defaults_for_non_json_body() {
     };
     let problem = reply(r#"{"type":"about:blank","code":"no_such_table","detail":"d"}"#).problem();
     assert_eq!((&*problem.code, &*problem.detail), ("no_such_table", "d"));
-    let unknown = reply("<html>").problem();
-    assert_eq!((unknown.status, &*unknown.code, &*unknown.detail), (404, "", ""));
+    let unparsed_problem = reply("<html>").problem();
+    assert_eq!(
+        (unparsed_problem.status, &*unparsed_problem.code, &*unparsed_problem.detail),
+        (404, "", "")
+    );
 }
 
 #[tokio::test]

@@ -57,12 +57,14 @@ async fn retries_are_bounded_and_return_last_error() {
 
 #[tokio::test]
 async fn failover_does_not_wait_for_retry_after() {
-    // Shorter than the overloaded server's `Retry-After`, even after capping.
+    // The test's deadline is shorter than the overloaded server's `Retry-After`, even after the
+    // client caps that delay.
     let deadline = Duration::from_secs(4);
-    let busy = MockServer::new(|_| mock_response(503, &[(RETRY_AFTER, "3600")], ""));
-    let (hung, hung_url) = listen();
-    let good = MockServer::new(|_| mock_response(200, &[(SIBLINGS, "1")], "v"));
-    let endpoints = format!("{},{hung_url},{},{}", busy.url, unused_url(), good.url);
+    let busy_server = MockServer::new(|_| mock_response(503, &[(RETRY_AFTER, "3600")], ""));
+    let (hung_listener, hung_url) = listen();
+    let healthy_server = MockServer::new(|_| mock_response(200, &[(SIBLINGS, "1")], "v"));
+    let endpoints =
+        format!("{},{hung_url},{},{}", busy_server.url, unused_url(), healthy_server.url);
     let client = Client::with_timeout(&endpoints, Duration::from_secs(1)).unwrap();
     let table = client.table("t");
     let read = async { table.get("k").await };
@@ -71,23 +73,23 @@ async fn failover_does_not_wait_for_retry_after() {
     assert!(matches!(item.found, Found::Value(_)));
     // The client keeps using the endpoint that responded.
     table.get("k").await.expect("a value");
-    assert_eq!((busy.requests().len(), good.requests().len()), (1, 2));
-    drop(hung);
+    assert_eq!((busy_server.requests().len(), healthy_server.requests().len()), (1, 2));
+    drop(hung_listener);
 }
 
 #[tokio::test]
 async fn connection_loss_during_write_fails_over() {
-    let (faulty_listener, first) = listen();
+    let (faulty_listener, first_url) = listen();
     let acceptor = faulty_listener.acceptor(None).unwrap();
     tokio::spawn(async move {
         let (stream, _) = acceptor.accept().await.unwrap();
         let mut stream = stream.handshake().await.expect("plaintext needs no handshake");
         stream.read_exact(&mut [0; 4]).await.unwrap();
     });
-    let second = flaky_server(0, 0);
-    let client = Client::new(&format!("{first},{}", second.url)).unwrap();
+    let second_server = flaky_server(0, 0);
+    let client = Client::new(&format!("{first_url},{}", second_server.url)).unwrap();
     client.table("t").put("k", "v").await.expect("written");
-    assert_eq!(idempotency_keys(&second).len(), 1);
+    assert_eq!(idempotency_keys(&second_server).len(), 1);
 }
 
 #[test]

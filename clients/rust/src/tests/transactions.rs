@@ -88,9 +88,12 @@ async fn persistent_conflicts_and_rejections_are_errors() {
     assert_eq!(error.kind(), ErrorKind::PreconditionFailed);
     assert_eq!(commit_bodies(&mock).len(), 1);
 
-    let forbidden = r#"{"status":409,"code":"operation_refused","detail":"below zero"}"#;
-    let (client, _server) =
-        start_server(vec![abort_response(&[NOT_APPLIED_RESULT, forbidden, NOT_APPLIED_RESULT])]);
+    let rejected_result = r#"{"status":409,"code":"operation_refused","detail":"below zero"}"#;
+    let (client, _server) = start_server(vec![abort_response(&[
+        NOT_APPLIED_RESULT,
+        rejected_result,
+        NOT_APPLIED_RESULT,
+    ])]);
     let error = client.transact(transfer_one).await.expect_err("operation is rejected");
     assert_eq!(error.kind(), ErrorKind::OperationRefused);
 }

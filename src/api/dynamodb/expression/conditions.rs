@@ -127,7 +127,7 @@ impl Parser<'_> {
                 _ => self.syntax_error(),
             });
         }
-        let close = if self.is_partiql() && self.eat("[") {
+        let closing_bracket = if self.is_partiql() && self.eat("[") {
             "]"
         } else {
             self.expect("(").map(|()| ")")?
@@ -136,7 +136,7 @@ impl Parser<'_> {
         if candidates.len() > MAX_IN_OPERANDS {
             self.defer_error(error::too_many_in_operands(candidates.len()));
         }
-        self.expect(close).map(|()| Condition::In(first, candidates))
+        self.expect(closing_bracket).map(|()| Condition::In(first, candidates))
     }
 
     /// Validates a call of a boolean function and converts it into a condition.

@@ -37,8 +37,8 @@ fn parse_enum(
     allowed: &[&'static str],
 ) -> Result<Option<&'static str>> {
     let mut validator = ParamValidator::default();
-    let word = validator.enum_value(params, name, allowed)?;
-    validator.finish().map(|()| word)
+    let enum_value = validator.enum_value(params, name, allowed)?;
+    validator.finish().map(|()| enum_value)
 }
 
 /// Combines the legacy conditions in `param` into one. Returns `None` if there are no conditions.
@@ -91,8 +91,8 @@ fn build_comparison(path: Path, operator: &str, values: Vec<Value>) -> Result<Co
         "BEGINS_WITH" => &["S", "B"],
         _ => &ORDERED_TYPES,
     };
-    if let Some(invalid) = values.iter().find(|value| !types.contains(&value.type_name())) {
-        return Err(error::argument_type(operator, invalid.type_name()));
+    if let Some(invalid_value) = values.iter().find(|value| !types.contains(&value.type_name())) {
+        return Err(error::argument_type(operator, invalid_value.type_name()));
     }
     let attribute = Operand::Path(path.clone());
     let operand = |value: &Value| Operand::Value(value.clone());
@@ -144,9 +144,9 @@ pub fn parse_update(request: &Params<'_>) -> Result<Update> {
             }
             ("ADD", Some(list @ Value::List(_))) => {
                 let empty_list = SetOperand::Value(Value::List(Vec::new()));
-                let old = SetOperand::IfNotExists(path.clone(), Box::new(empty_list));
+                let existing_list = SetOperand::IfNotExists(path.clone(), Box::new(empty_list));
                 UpdateAction::Set(SetOperand::ListAppend(
-                    Box::new(old),
+                    Box::new(existing_list),
                     Box::new(SetOperand::Value(list)),
                 ))
             }

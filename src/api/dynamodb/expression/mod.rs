@@ -44,8 +44,8 @@ pub struct RequestExpressions<'r, 'j> {
     placeholders: Placeholders,
 }
 
-/// Returns the placeholder definitions in `param`. Fails if the map is empty, or if a key is
-/// malformed or does not start with `sigil`.
+/// Returns the placeholder definitions in the request parameter `param`. Fails if the map is empty,
+/// or if a placeholder name is malformed or does not start with `sigil` (`#` or `:`).
 fn placeholder_definitions<'j>(
     request: &Params<'j>,
     param: &str,
@@ -97,13 +97,13 @@ impl<'r, 'j> RequestExpressions<'r, 'j> {
         legacy_params: &[&str],
         expression_params: &[&str],
     ) -> Result<Self> {
-        let present = |names: &[&str]| {
-            let present: Vec<&str> =
+        let present_params = |names: &[&str]| {
+            let present_params: Vec<&str> =
                 names.iter().copied().filter(|name| request.has(name)).collect();
-            present.join(", ")
+            present_params.join(", ")
         };
         let (legacy_present, expressions_present) =
-            (present(legacy_params), present(expression_params));
+            (present_params(legacy_params), present_params(expression_params));
         if !legacy_present.is_empty() && !expressions_present.is_empty() {
             return Err(error::mixed_legacy_and_expressions(legacy_present, expressions_present));
         }
@@ -137,11 +137,11 @@ impl<'r, 'j> RequestExpressions<'r, 'j> {
         parsed.map(Some).map_err(|error| error::invalid_expression(param, error.message))
     }
 
-    /// Parses the condition expression in `param`, or else its `legacy` equivalent. Returns `None`
-    /// if both are absent.
-    pub fn condition(&mut self, param: &str, legacy: &str) -> Result<Option<Condition>> {
+    /// Parses the condition expression in the request parameter `param`, falling back to the legacy
+    /// parameter `legacy_param`. Returns `None` if both are absent.
+    pub fn condition(&mut self, param: &str, legacy_param: &str) -> Result<Option<Condition>> {
         match self.parse(param, |parser| parser.parse_condition())? {
-            None => legacy::parse_condition(self.request, legacy),
+            None => legacy::parse_condition(self.request, legacy_param),
             condition => Ok(condition),
         }
     }
@@ -163,11 +163,11 @@ impl<'r, 'j> RequestExpressions<'r, 'j> {
     /// Fails if the request defines a placeholder that no expression used.
     pub fn check_all_used(self) -> Result<()> {
         let Placeholders { names, values, used_placeholders, .. } = self.placeholders;
-        let defined: [(_, Vec<String>); 2] = [
+        let defined_placeholders: [(_, Vec<String>); 2] = [
             (ATTRIBUTE_NAMES_PARAM, names.into_keys().collect()),
             (ATTRIBUTE_VALUES_PARAM, values.into_keys().collect()),
         ];
-        for (param, mut keys) in defined {
+        for (param, mut keys) in defined_placeholders {
             keys.retain(|key| !used_placeholders.contains(key));
             if !keys.is_empty() {
                 return Err(error::unused_placeholders(param, keys.join(", ")));

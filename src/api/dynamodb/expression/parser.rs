@@ -24,7 +24,8 @@ const MAX_PATH_DEPTH: usize = 32;
 /// Grammar keywords. Using one as an attribute name is a syntax error.
 const KEYWORDS: [&str; 8] = ["AND", "OR", "NOT", "BETWEEN", "IN", "SET", "ADD", "DELETE"];
 
-/// The source of the values that the parsed text refers to.
+/// Supplies the attribute values that an expression or PartiQL statement refers to through
+/// placeholders or `?` parameters.
 pub enum ValueSource<'s> {
     /// The `#name` and `:value` placeholders of an expression.
     Placeholders(&'s mut Placeholders),
@@ -32,7 +33,8 @@ pub enum ValueSource<'s> {
     Parameters(std::vec::IntoIter<Value>),
 }
 
-/// The precedence of semantic errors. The parser reports the earliest variant that occurred.
+/// The precedence of semantic errors, from highest to lowest. If several errors occur, the parser
+/// reports the one with the highest precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ErrorPriority {
     ReservedWord,
@@ -55,11 +57,11 @@ pub struct Parser<'t> {
 
 /// Formats a document path for an error message, for example `[a, b, [0]]`.
 pub fn format_path(path: &Path) -> String {
-    let steps = path.segments.iter().map(|step| match step {
+    let segments = path.segments.iter().map(|segment| match segment {
         PathSegment::MapKey(name) => format!(", {name}"),
         PathSegment::ListIndex(index) => format!(", [{index}]"),
     });
-    format!("[{}{}]", path.attribute, steps.collect::<String>())
+    format!("[{}{}]", path.attribute, segments.collect::<String>())
 }
 
 impl<'t> Parser<'t> {
@@ -122,11 +124,15 @@ impl<'t> Parser<'t> {
         let [before, token, after] =
             [self.position.saturating_sub(1), self.position, self.position + 1]
                 .map(|index| self.token_at(index));
-        let near = self.text[before.offset..after.offset + after.text.len()].trim();
-        error::syntax(if token.kind == TokenKind::EndOfInput { "<EOF>" } else { token.text }, near)
+        let nearby_text = self.text[before.offset..after.offset + after.text.len()].trim();
+        error::syntax(
+            if token.kind == TokenKind::EndOfInput { "<EOF>" } else { token.text },
+            nearby_text,
+        )
     }
 
-    /// Consumes the next token if it equals `expected`, ignoring case. Returns false otherwise.
+    /// Consumes the next token if its text equals `expected`, ignoring case. Returns whether the
+    /// token was consumed.
     pub fn eat(&mut self, expected: &str) -> bool {
         let is_next = self.peek().text.eq_ignore_ascii_case(expected);
         self.position += usize::from(is_next);
@@ -181,19 +187,19 @@ impl<'t> Parser<'t> {
         parsed
     }
 
-    /// Marks a placeholder as used and counts its size. Returns false if the total exceeds
-    /// [`MAX_SUBSTITUTED_BYTES`].
+    /// Marks a placeholder as used and adds `bytes` to the request's total substituted size.
+    /// Returns false if that total exceeds [`MAX_SUBSTITUTED_BYTES`].
     fn record_substitution(&mut self, placeholder: &str, bytes: usize) -> bool {
         let ValueSource::Placeholders(placeholders) = &mut self.source else {
             return false;
         };
         placeholders.used_placeholders.insert(placeholder.to_owned());
         placeholders.substituted_bytes += bytes;
-        let fits = placeholders.substituted_bytes <= MAX_SUBSTITUTED_BYTES;
-        if !fits {
+        let is_within_limit = placeholders.substituted_bytes <= MAX_SUBSTITUTED_BYTES;
+        if !is_within_limit {
             self.defer_error(error::substitutions_too_long());
         }
-        fits
+        is_within_limit
     }
 
     /// Parses an attribute name, map key or table name, resolving `#name` placeholders.
@@ -262,14 +268,14 @@ impl<'t> Parser<'t> {
         Ok(paths)
     }
 
-    /// Defers an error if one path is a prefix of another, or if two paths treat the same value as
-    /// both a map and a list.
+    /// Records an error, reported after parsing, if one document path is a prefix of another, or if
+    /// two paths treat the same value as both a map and a list.
     pub fn check_paths_disjoint<'p>(&mut self, paths: impl Iterator<Item = &'p Path>) {
         let mut paths: Vec<(&Path, usize)> = paths.zip(0..).collect();
         paths.sort_unstable();
         for pair in paths.windows(2).filter(|pair| pair[0].0.attribute == pair[1].0.attribute) {
-            let mut steps = pair[0].0.segments.iter().zip(&pair[1].0.segments);
-            let relation = match steps.find(|(left, right)| left != right) {
+            let mut segments = pair[0].0.segments.iter().zip(&pair[1].0.segments);
+            let relation = match segments.find(|(left, right)| left != right) {
                 None => "overlap",
                 Some((PathSegment::MapKey(_), PathSegment::ListIndex(_))) => "conflict",
                 Some(_) => continue,
@@ -306,7 +312,8 @@ impl<'t> Parser<'t> {
         Ok(Some(value.unwrap_or(Value::Null)))
     }
 
-    /// Defers an error if the operator or function `name` does not accept the type of `value`.
+    /// Records an error, reported after parsing, if the operator or function `name` does not accept
+    /// the type of `value`.
     pub(super) fn require_type(&mut self, name: &str, value: &Value, types: &[&str]) {
         if !types.contains(&value.type_name()) {
             self.defer_error(error::operand_type(name, value.type_name()));

@@ -57,7 +57,7 @@ fn scan_token(text: &str, is_partiql: bool) -> (TokenKind, usize) {
     let scan_while = |from: usize, predicate: fn(char) -> bool| {
         text[from..].find(|ch| !predicate(ch)).map_or(text.len(), |length| from + length)
     };
-    let digits = |from| scan_while(from, |ch| ch.is_ascii_digit());
+    let scan_digits = |from| scan_while(from, |ch| ch.is_ascii_digit());
     let Some(ch) = text.chars().next() else {
         return (TokenKind::EndOfInput, 0);
     };
@@ -71,12 +71,12 @@ fn scan_token(text: &str, is_partiql: bool) -> (TokenKind, usize) {
         (':', false) if scan_while(1, is_identifier_char) > 1 => {
             (TokenKind::ValuePlaceholder, scan_while(1, is_identifier_char))
         }
-        ('0'..='9', false) => (TokenKind::Number, digits(0)),
+        ('0'..='9', false) => (TokenKind::Number, scan_digits(0)),
         ('0'..='9', true) => {
-            let mut end = digits(0);
+            let mut end = scan_digits(0);
             for markers in [&["."][..], &["e-", "E-", "e+", "E+", "e", "E"]] {
                 let marker = markers.iter().find(|marker| text[end..].starts_with(**marker));
-                end = marker.map_or(end, |marker| digits(end + marker.len()));
+                end = marker.map_or(end, |marker| scan_digits(end + marker.len()));
             }
             (TokenKind::Number, end)
         }
@@ -86,8 +86,8 @@ fn scan_token(text: &str, is_partiql: bool) -> (TokenKind, usize) {
             .map_or((TokenKind::Symbol, 1), |end| (TokenKind::QuotedIdentifier, end)),
         _ => {
             let symbols = &["<=", ">=", "<>", "!=", "<<", ">>"][..if is_partiql { 6 } else { 3 }];
-            let is_pair = symbols.iter().any(|symbol| text.starts_with(symbol));
-            (TokenKind::Symbol, if is_pair { 2 } else { ch.len_utf8() })
+            let is_two_char_symbol = symbols.iter().any(|symbol| text.starts_with(symbol));
+            (TokenKind::Symbol, if is_two_char_symbol { 2 } else { ch.len_utf8() })
         }
     }
 }

@@ -32,23 +32,23 @@ impl Parser<'_> {
     /// repeat.
     pub fn parse_update(&mut self) -> Result<Update> {
         let clauses = &["SET", "REMOVE", "ADD", "DELETE"][..if self.is_partiql() { 2 } else { 4 }];
-        let (mut changes, mut seen) = (Vec::new(), Vec::new());
+        let (mut changes, mut seen_clauses) = (Vec::new(), Vec::new());
         while let Some(clause) = clauses.iter().find(|clause| self.eat(clause)) {
-            if seen.contains(clause) && !self.is_partiql() {
+            if seen_clauses.contains(clause) && !self.is_partiql() {
                 self.defer_error(error::duplicate_clause(clause));
             }
-            seen.push(clause);
+            seen_clauses.push(clause);
             changes.extend(self.parse_separated(",", |parser| parser.parse_update_action(clause))?);
         }
-        if seen.is_empty() {
+        if seen_clauses.is_empty() {
             return Err(self.syntax_error());
         }
         self.check_paths_disjoint(changes.iter().map(|(path, _)| path));
-        let counts = changes.iter().map(|(_, change)| match change {
+        let operator_counts = changes.iter().map(|(_, change)| match change {
             UpdateAction::Set(term) => count_operators(term),
             _ => 0,
         });
-        if counts.sum::<usize>() > MAX_OPERATORS {
+        if operator_counts.sum::<usize>() > MAX_OPERATORS {
             self.defer_error(error::too_many_operators());
         }
         Ok(Update(changes))

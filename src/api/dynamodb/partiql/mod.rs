@@ -88,47 +88,55 @@ impl StatementRequest {
 
     /// Applies a `SELECT`'s filter and projection to the item that was read. Returns `None` if the
     /// item is absent or does not match.
-    fn filter_and_project(&self, found: Option<String>) -> Result<Option<String>> {
-        let (Some(found), StatementKind::Select { paths, .. }) = (found, &self.statement.kind)
+    fn filter_and_project(&self, found_item: Option<String>) -> Result<Option<String>> {
+        let (Some(found_item), StatementKind::Select { paths, .. }) =
+            (found_item, &self.statement.kind)
         else {
             return Ok(None);
         };
-        let item = json::parse_item(found.as_bytes())?;
+        let item = json::parse_item(found_item.as_bytes())?;
         let matches =
             self.statement.condition.as_ref().is_none_or(|condition| condition.evaluate(&item));
         Ok(matches.then(|| project_selection(paths.as_deref(), &item)))
     }
 
     /// Converts an `INSERT`, `UPDATE`, `DELETE` or `EXISTS` statement into a write request.
-    fn request(self, context: &RequestContext<'_>) -> Result<WriteRequest> {
+    fn into_write_request(self, context: &RequestContext<'_>) -> Result<WriteRequest> {
         let table = context.table(&self.statement.table, Action::Write)?;
-        let is_absent =
+        let not_exists_condition =
             Condition::Exists(Path::top_level(&table.shape().keys.partition.name)).negated();
         let key = self.primary_key(context, Action::Write);
-        let unconditional =
-            |verb, attributes| WriteRequest::unconditional(&table.name, verb, attributes);
-        // The `WHERE` clause includes the key attributes, so the condition fails if the item does
-        // not exist.
+        let unconditional_write = |write_kind, attributes| {
+            WriteRequest::unconditional(&table.name, write_kind, attributes)
+        };
+        // Use the `WHERE` clause as the write condition. The clause tests the key attributes, so
+        // the condition fails if the item does not exist.
         let condition = self.statement.condition;
         let (request, condition) = match self.statement.kind {
-            StatementKind::Insert(item) => (unconditional(WriteKind::Put, item)?, Some(is_absent)),
+            StatementKind::Insert(item) => {
+                (unconditional_write(WriteKind::Put, item)?, Some(not_exists_condition))
+            }
             StatementKind::Update(update, return_values) => (
-                WriteRequest { update, return_values, ..unconditional(WriteKind::Update, key?)? },
+                WriteRequest {
+                    update,
+                    return_values,
+                    ..unconditional_write(WriteKind::Update, key?)?
+                },
                 condition,
             ),
             StatementKind::Delete(
                 return_values @ (ReturnValues::Nothing | ReturnValues::AllOld),
             ) => {
                 let absent_or_matches =
-                    Condition::Any([is_absent].into_iter().chain(condition).collect());
+                    Condition::Any([not_exists_condition].into_iter().chain(condition).collect());
                 (
-                    WriteRequest { return_values, ..unconditional(WriteKind::Delete, key?)? },
+                    WriteRequest { return_values, ..unconditional_write(WriteKind::Delete, key?)? },
                     Some(absent_or_matches),
                 )
             }
             StatementKind::Delete(_) => return Err(error::bad_return_values()),
             StatementKind::Exists | StatementKind::Select { .. } => {
-                (unconditional(WriteKind::ConditionCheck, key?)?, condition)
+                (unconditional_write(WriteKind::ConditionCheck, key?)?, condition)
             }
         };
         Ok(WriteRequest {
@@ -148,19 +156,19 @@ impl StatementRequest {
         if self.is_read() {
             let (table, key, read_options) = self.to_point_read(context, self.is_consistent)?;
             let location = context.prepare_read(&table, &key)?;
-            let found = context.read_item(&location).await?;
+            let found_item = context.read_item(&location).await?;
             return self.filter_and_project(read_options.render_item(
                 context,
                 capacity,
                 &location,
-                found.as_ref(),
+                found_item.as_ref(),
             )?);
         }
         if matches!(self.statement.kind, StatementKind::Exists) {
             return Err(error::exists_outside_transaction());
         }
         let is_insert = self.is_insert();
-        let write = context.prepare_write(self.request(context)?, capacity)?;
+        let write = context.prepare_write(self.into_write_request(context)?, capacity)?;
         context
             .execute_write(&write, capacity)
             .await
@@ -192,11 +200,11 @@ pub async fn execute_statement(
     let mut validator = ParamValidator::default();
     let mut capacity = ConsumedCapacity::from_request(&mut validator, request)?;
     let limit = validator.integer(request, "Limit", 1..=i64::MAX)?;
-    let parsed = StatementRequest::from_request(request, validator)?;
+    let statement_request = StatementRequest::from_request(request, validator)?;
     let Statement { table, index, condition, kind: StatementKind::Select { paths, order } } =
-        parsed.statement
+        statement_request.statement
     else {
-        let item_json = parsed.execute(context, &mut capacity).await?;
+        let item_json = statement_request.execute(context, &mut capacity).await?;
         return Ok(capacity.add_to_response(JsonObject::default().with_list("Items", item_json)));
     };
     let scan_params = ScanParams {
@@ -210,7 +218,10 @@ pub async fn execute_statement(
             .map(select::decode_next_token)
             .transpose()?,
         filter: condition,
-        read_options: ReadOptions { projection: paths, is_consistent: parsed.is_consistent },
+        read_options: ReadOptions {
+            projection: paths,
+            is_consistent: statement_request.is_consistent,
+        },
         capacity,
     };
     select::select(context, scan_params, &order).await
@@ -230,25 +241,30 @@ pub async fn batch_execute_statement(
         .collect();
     is_read_only(requests.iter().flatten())?;
     let mut written_keys = std::collections::BTreeSet::new();
-    for parsed in requests.iter().flatten().filter(|parsed| !parsed.is_read()) {
-        let table = context.find_table(&parsed.statement.table);
-        let key = match (&parsed.statement.kind, table) {
+    for statement_request in
+        requests.iter().flatten().filter(|statement_request| !statement_request.is_read())
+    {
+        let table = context.find_table(&statement_request.statement.table);
+        let key = match (&statement_request.statement.kind, table) {
             (StatementKind::Insert(item), Some(table)) => {
                 Some(crate::keys::key_attributes(item, table.shape().keys.iter()))
             }
-            _ => parsed.primary_key(context, Action::Write).ok(),
+            _ => statement_request.primary_key(context, Action::Write).ok(),
         };
         if key.is_some_and(|key| {
-            !written_keys.insert((&parsed.statement.table, json::serialize_item(&key)))
+            !written_keys.insert((&statement_request.statement.table, json::serialize_item(&key)))
         }) {
             return Err(error::duplicate_keys());
         }
     }
     let mut responses = Vec::new();
-    for parsed in requests {
-        let table = parsed.as_ref().ok().map(|parsed| parsed.statement.table.clone());
-        let outcome = match parsed {
-            Ok(parsed) => parsed.execute(context, &mut capacity).await,
+    for statement_request in requests {
+        let table = statement_request
+            .as_ref()
+            .ok()
+            .map(|statement_request| statement_request.statement.table.clone());
+        let outcome = match statement_request {
+            Ok(statement_request) => statement_request.execute(context, &mut capacity).await,
             Err(error) => Err(error),
         };
         let reply = JsonObject::from_field("TableName", table);
@@ -286,14 +302,18 @@ pub async fn execute_transaction(
             .iter()
             .map(|entry| entry.to_point_read(context, true))
             .collect::<Result<Vec<_>>>()?;
-        let found = read_snapshot(context, &gets, &mut capacity).await?;
+        let fetched_json = read_snapshot(context, &gets, &mut capacity).await?;
         let item_json =
-            requests.iter().zip(found).map(|(parsed, found)| parsed.filter_and_project(found));
+            requests.iter().zip(fetched_json).map(|(statement_request, fetched_json)| {
+                statement_request.filter_and_project(fetched_json)
+            });
         return Ok(build_response(item_json.collect::<Result<_>>()?, &capacity));
     }
     let is_insert: Vec<bool> = requests.iter().map(StatementRequest::is_insert).collect();
-    let write_requests =
-        requests.into_iter().map(|entry| entry.request(context)).collect::<Result<_>>()?;
+    let write_requests = requests
+        .into_iter()
+        .map(|entry| entry.into_write_request(context))
+        .collect::<Result<_>>()?;
     let map_error = |index: usize, error| map_insert_error(is_insert[index], error);
     write_atomically(context, write_requests, (token, &mut capacity), map_error).await?;
     Ok(build_response(Vec::new(), &capacity))

@@ -21,17 +21,18 @@ pub fn project_selection(paths: Option<&[Path]>, item: &Attributes) -> String {
         return json::serialize_item(item);
     };
     let name = |path: &Path| {
-        path.segments.iter().fold(path.attribute.clone(), |name, step| match step {
+        path.segments.iter().fold(path.attribute.clone(), |name, segment| match segment {
             PathSegment::MapKey(member) => member.clone(),
             PathSegment::ListIndex(index) => format!("{name}[{index}]"),
         })
     };
-    let found = paths.iter().filter_map(|path| Some((name(path), path.get(item)?.clone())));
-    json::serialize_item(&found.collect())
+    let selected_attributes =
+        paths.iter().filter_map(|path| Some((name(path), path.get(item)?.clone())));
+    json::serialize_item(&selected_attributes.collect())
 }
 
-/// Returns the values that `condition` restricts `attribute` to, or `None` if it does not restrict
-/// it to a finite set.
+/// Returns the values that `attribute` can have if `condition` holds, or `None` if the condition
+/// does not limit the attribute to a finite set.
 pub fn possible_values(condition: &Condition, attribute: &str) -> Option<Vec<Value>> {
     let value = |operand: &Operand| match operand {
         Operand::Value(value) => Some(value.clone()),
@@ -50,7 +51,7 @@ pub fn possible_values(condition: &Condition, attribute: &str) -> Option<Vec<Val
         }
         child => {
             let (name, part) = parse_key_predicate(child).ok()?;
-            (name == attribute && is_equality(&part)).then(|| vec![part.partition])
+            (name == attribute && is_equality(&part)).then(|| vec![part.partition_key])
         }
     }
 }
@@ -80,9 +81,11 @@ fn plan_queries(condition: &Condition, keys: &KeySchema) -> Result<Option<Vec<Ke
     let mut key_conditions =
         values.into_iter().map(query).collect::<Result<Vec<KeyCondition>>>()?;
     key_conditions.sort_by(|left, right| {
-        left.partition.compare(&right.partition).expect("partition key values have the same type")
+        left.partition_key
+            .compare(&right.partition_key)
+            .expect("partition key values have the same type")
     });
-    key_conditions.dedup_by(|left, right| left.partition == right.partition);
+    key_conditions.dedup_by(|left, right| left.partition_key == right.partition_key);
     Ok(Some(key_conditions))
 }
 
@@ -98,8 +101,8 @@ pub async fn select(
     mut scan_params: ScanParams,
     order: &[(String, bool)],
 ) -> Result<JsonObject> {
-    let source = scan_params.resolve_target(context).await?;
-    let keys = source.keys();
+    let scan_target = scan_params.resolve_target(context).await?;
+    let keys = scan_target.keys();
     let queries = scan_params
         .filter
         .as_ref()
@@ -114,11 +117,11 @@ pub async fn select(
     let is_descending = |selector: &String| {
         order.iter().any(|(name, is_descending)| name == selector && *is_descending)
     };
-    let mut combined = Page::default();
+    let mut combined_page = Page::default();
     match queries {
         None => {
-            combined = scan_params
-                .read_page(context, (&source, None), source.scan(context.node, None))
+            combined_page = scan_params
+                .read_page(context, (&scan_target, None), scan_target.scan(context.node, None))
                 .await?
         }
         Some(mut queries) => {
@@ -127,35 +130,37 @@ pub async fn select(
             }
             if let Some(start) = &scan_params.exclusive_start_key {
                 let start_index = queries.iter().position(|condition| {
-                    Some(&condition.partition) == keys.partition.value_in(start)
+                    Some(&condition.partition_key) == keys.partition.value_in(start)
                 });
                 queries.drain(..start_index.ok_or_else(error::bad_next_token)?);
             }
             for selector in &queries {
-                combined.has_more |= combined.bytes >= MAX_PAGE_BYTES;
-                if combined.has_more {
+                combined_page.has_more |= combined_page.bytes >= MAX_PAGE_BYTES;
+                if combined_page.has_more {
                     break;
                 }
-                let mut paginator = source.query(context.node, selector);
+                let mut paginator = scan_target.query(context.node, selector);
                 paginator.reverse = keys.sort.as_ref().is_some_and(|key| is_descending(&key.name));
                 let page = scan_params
-                    .read_page(context, (&source, Some(&selector.partition)), paginator)
+                    .read_page(context, (&scan_target, Some(&selector.partition_key)), paginator)
                     .await?;
                 scan_params.limit = scan_params.limit.map(|limit| limit - page.items.len() as u64);
-                (combined.bytes, combined.has_more) = (combined.bytes + page.bytes, page.has_more);
-                combined.last_key = page.last_key.or(combined.last_key);
-                combined.items.extend(page.items);
+                (combined_page.bytes, combined_page.has_more) =
+                    (combined_page.bytes + page.bytes, page.has_more);
+                combined_page.last_key = page.last_key.or(combined_page.last_key);
+                combined_page.items.extend(page.items);
             }
         }
     }
     let paths = scan_params.read_options.projection.as_deref();
-    let items = scan_params.filtered_items(&combined).map(|item| project_selection(paths, item));
-    let last = combined.last_key.as_ref().filter(|_| combined.has_more);
+    let items =
+        scan_params.filtered_items(&combined_page).map(|item| project_selection(paths, item));
+    let last_key = combined_page.last_key.as_ref().filter(|_| combined_page.has_more);
     let reply = JsonObject::from_field(
         "NextToken",
-        last.map(|key| STANDARD.encode(json::serialize_item(key))),
+        last_key.map(|key| STANDARD.encode(json::serialize_item(key))),
     );
     Ok(scan_params
         .capacity
-        .add_to_response(reply.with_list("Items", items).with_item("LastEvaluatedKey", last)))
+        .add_to_response(reply.with_list("Items", items).with_item("LastEvaluatedKey", last_key)))
 }

@@ -27,7 +27,8 @@ pub enum StatementKind {
     Select {
         /// The selected paths, or `None` for `SELECT *`.
         paths: Option<Vec<Path>>,
-        /// The `ORDER BY` attributes, each paired with true if it is descending.
+        /// The `ORDER BY` clause, as pairs of attribute name and a flag that is true for descending
+        /// order.
         order: Vec<(String, bool)>,
     },
     Insert(Attributes),

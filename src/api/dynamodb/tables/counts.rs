@@ -18,8 +18,8 @@ use crate::pages::ScanTarget;
 
 /// How long `DescribeTable` waits for a recount before it uses the cached counts.
 const COUNT_WAIT_TIMEOUT: Duration = Duration::from_millis(250);
-/// A count is cached for this multiple of the time it took, or for `SLOW_COUNT_CACHE_TTL` if it
-/// took longer than `SLOW_COUNT_THRESHOLD`.
+/// An item count is cached for this many times the duration of the counting scan. A scan slower
+/// than `SLOW_COUNT_THRESHOLD` is cached for `SLOW_COUNT_CACHE_TTL` instead.
 const CACHE_TTL_FACTOR: u32 = 10;
 const SLOW_COUNT_THRESHOLD: Duration = Duration::from_secs(5);
 const SLOW_COUNT_CACHE_TTL: Duration = Duration::from_secs(6 * 3_600);
@@ -48,8 +48,8 @@ impl TableStatsCache {
         self.lock().get(&table.id).map(|(stats, _)| stats.clone()).unwrap_or_default()
     }
 
-    /// Starts a recount if the cached stats have expired, and waits up to `COUNT_WAIT_TIMEOUT` for
-    /// it.
+    /// Starts a recount of the table's items if the cached stats have expired, and waits up to
+    /// `COUNT_WAIT_TIMEOUT` for the recount to finish.
     pub async fn refresh(&self, node: &Arc<Node>, table: &DynamoTable) {
         let started_at = Instant::now();
         {

@@ -89,7 +89,8 @@ pub async fn create_table(
     validator.finish()?;
     let schema = Arc::new(parse_schema(request, context.node.cluster_time_us())?);
     context.authorize_table(Action::Define, name)?;
-    // Succeeds if the name is unused, or belongs to the table that this request created.
+    // The table name counts as available if no table has the name, or if this same request created
+    // the table.
     let check_name_available = || match context
         .node
         .tables()
@@ -108,8 +109,8 @@ pub async fn create_table(
         definition: TableDefinition::default().with_schema(schema.clone()),
         base: None,
     };
-    let published = context.publish(change).await;
-    check_name_available().and(published)?;
+    let publish_result = context.publish(change).await;
+    check_name_available().and(publish_result)?;
     let table = context.find_table(name).ok_or_else(|| error::table_not_found(name))?;
     let description = table_description(context, &table, "CREATING", &|_| "CREATING");
     Ok(JsonObject::default().with_object("TableDescription", description))

@@ -22,10 +22,10 @@ const DEFAULT_WARM_THROUGHPUT: &str =
     r#"{"Status":"ACTIVE","ReadUnitsPerSecond":12000,"WriteUnitsPerSecond":4000}"#;
 
 /// Returns the key attributes of a table and its indexes, without duplicates.
-pub(super) fn key_attributes(shape: &ItemSchema) -> Vec<&KeyAttribute> {
-    let index_keys = shape.indexes.iter().flat_map(|index| index.keys.iter());
-    let mut seen = BTreeSet::new();
-    shape.keys.iter().chain(index_keys).filter(|key| seen.insert(&key.name)).collect()
+pub(super) fn key_attributes(item_schema: &ItemSchema) -> Vec<&KeyAttribute> {
+    let index_keys = item_schema.indexes.iter().flat_map(|index| index.keys.iter());
+    let mut seen_names = BTreeSet::new();
+    item_schema.keys.iter().chain(index_keys).filter(|key| seen_names.insert(&key.name)).collect()
 }
 
 pub fn key_schema(keys: &KeySchema) -> Value {
@@ -44,16 +44,16 @@ fn describe_index(index: &Index, arn: &str, status: &str, (items, bytes): (u64, 
         Some([]) => json!({"ProjectionType": "KEYS_ONLY"}),
         Some(projected) => json!({"ProjectionType": "INCLUDE", "NonKeyAttributes": projected}),
     };
-    let common = JsonObject::from_field("IndexName", &index.name)
+    let common_fields = JsonObject::from_field("IndexName", &index.name)
         .with("IndexArn", format!("{arn}/index/{}", index.name))
         .with("KeySchema", key_schema(&index.keys))
         .with("Projection", projection)
         .with("ItemCount", items)
         .with("IndexSizeBytes", bytes);
     if index.is_local {
-        return common.into_json();
+        return common_fields.into_json();
     }
-    common
+    common_fields
         .with("IndexStatus", status)
         .with("Backfilling", (status == "CREATING").then_some(true))
         .with("ProvisionedThroughput", describe_throughput(index.throughput))
@@ -77,7 +77,7 @@ pub(super) fn table_description(
     index_status: &dyn Fn(&str) -> &'static str,
 ) -> JsonObject {
     let (schema, arn) = (&table.schema, context.table_arn(&table.name));
-    let stats = context.service.item_counts.cached(table);
+    let stats = context.service.table_stats.cached(table);
     let definitions = key_attributes(&schema.shape).into_iter();
     let definitions =
         definitions.map(|key| json!({"AttributeName": key.name, "AttributeType": key.type_name}));
@@ -111,7 +111,8 @@ pub(super) fn table_description(
     add_optional_fields(context, table, reply)
 }
 
-/// Adds the stream fields and the informational settings to a table description.
+/// Adds optional fields to a table description: the stream's details, and settings that kinfold
+/// stores but ignores, such as the table class.
 fn add_optional_fields(
     context: &RequestContext<'_>,
     table: &DynamoTable,
@@ -134,19 +135,19 @@ pub async fn describe_table(
     request: &Params<'_>,
 ) -> Result<JsonObject> {
     let table = context.authorized_table(&request.table_name()?, Action::Observe)?;
-    let mut backfilling = BTreeSet::new();
+    let mut backfilling_indexes = BTreeSet::new();
     for index in &table.shape().indexes {
         let Some(stored_index) = derivations::index(&table, &index.name) else {
             continue;
         };
         if !matches!(context.node.backfill_progress(&table, &stored_index).await, Ok(None)) {
-            backfilling.insert(&*index.name);
+            backfilling_indexes.insert(&*index.name);
         }
     }
-    context.service.item_counts.refresh(&context.service.node, &table).await;
+    context.service.table_stats.refresh(&context.service.node, &table).await;
     let status = if table.definition.restoring.is_some() { "CREATING" } else { "ACTIVE" };
     let index_status = |name: &str| {
-        if backfilling.contains(name) { "CREATING" } else { "ACTIVE" }
+        if backfilling_indexes.contains(name) { "CREATING" } else { "ACTIVE" }
     };
     Ok(JsonObject::default()
         .with_object("Table", table_description(context, &table, status, &index_status)))
@@ -166,9 +167,9 @@ pub async fn list_tables(context: &RequestContext<'_>, request: &Params<'_>) -> 
     let names = names
         .filter(|name| Some(*name) > start.as_deref() && context.call.caller.can_see_table(name));
     let mut names: Vec<&str> = names.take(limit + 1).collect();
-    let last = (names.len() > limit).then(|| names[limit - 1]);
+    let last_table_name = (names.len() > limit).then(|| names[limit - 1]);
     names.truncate(limit);
-    Ok(JsonObject::from_field("TableNames", names).with("LastEvaluatedTableName", last))
+    Ok(JsonObject::from_field("TableNames", names).with("LastEvaluatedTableName", last_table_name))
 }
 
 /// Handles `DescribeContinuousBackups` with a fixed response. Backups are taken with `kinfold

@@ -27,8 +27,8 @@ use crate::reply::JsonObject;
 
 /// Interval at which a node checks for changed TTL settings.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long after a TTL change writes may still use the old setting, in microseconds. The table is
-/// backfilled immediately, and again after this delay.
+/// Time after a TTL setting change during which writes may still use the old setting, in
+/// microseconds. Item expiry times are recomputed immediately, and again after this delay.
 const TTL_PROPAGATION_US: u64 = 15_000_000;
 /// Number of items whose expiry times are updated per batch.
 const BACKFILL_BATCH_SIZE: usize = 256;
@@ -80,7 +80,7 @@ pub async fn describe_time_to_live(
 pub async fn run_ttl_backfill(node: Weak<Node>) {
     // Per table: the timestamp of the TTL change that was last backfilled, and whether that pass
     // ran after the propagation delay.
-    let mut completed: BTreeMap<TableId, (u64, bool)> = BTreeMap::new();
+    let mut completed_passes: BTreeMap<TableId, (u64, bool)> = BTreeMap::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
@@ -90,12 +90,12 @@ pub async fn run_ttl_backfill(node: Weak<Node>) {
             table.schema.expiry_changed_us > 0 && table.definition.restoring.is_none()
         };
         let tables: Vec<DynamoTable> = tables.filter(has_changed).collect();
-        let mut previous = std::mem::take(&mut completed);
+        let mut previous_passes = std::mem::take(&mut completed_passes);
         for table in tables {
             let changed_us = table.schema.expiry_changed_us;
             let required_pass =
                 (changed_us, node.cluster_time_us() > changed_us + TTL_PROPAGATION_US);
-            let is_done = previous.remove(&table.id) == Some(required_pass)
+            let is_done = previous_passes.remove(&table.id) == Some(required_pass)
                 || node.is_maintenance_leader()
                     && {
                         let result = backfill_expiry_times(&node, &table, required_pass.1).await;
@@ -104,25 +104,26 @@ pub async fn run_ttl_backfill(node: Weak<Node>) {
                         };
                         result.inspect_err(log_failure).is_ok()
                     };
-            completed.extend(is_done.then_some((table.id, required_pass)));
+            completed_passes.extend(is_done.then_some((table.id, required_pass)));
         }
     }
 }
 
-/// Recomputes every item's expiry time from the table's TTL attribute, unless the final pass has
-/// already completed.
+/// Recomputes every item's expiry time from the table's TTL attribute. Does nothing if a completion
+/// marker shows that the backfill for this TTL change has finished.
 async fn backfill_expiry_times(
     node: &Node,
     table: &DynamoTable,
     is_final_pass: bool,
 ) -> Result<()> {
-    // Markers outlive their tables, so they are keyed by table name to keep them from accumulating.
+    // Key the backfill's completion marker by table name, not table id: markers outlive their
+    // tables and would otherwise accumulate.
     let marker = ItemKey::new(TableId::from_name("", 3), table.name.as_bytes(), None);
     let marker_request =
         |kind| strict_request(node.partition("", table.name.as_bytes()), marker.clone(), kind);
-    let change = [table.id.0, table.schema.expiry_changed_us].map(u64::to_be_bytes).concat();
+    let marker_value = [table.id.0, table.schema.expiry_changed_us].map(u64::to_be_bytes).concat();
     if item_from_response(node.execute_strict(marker_request(RequestKind::Get)).await)?
-        .is_some_and(|marker| marker.value == change)
+        .is_some_and(|marker| marker.value == marker_value)
     {
         return Ok(());
     }
@@ -138,17 +139,17 @@ async fn backfill_expiry_times(
     let mut paginator = target.scan(node, None);
     (paginator.limit, paginator.background) = (BACKFILL_BATCH_SIZE, true);
     loop {
-        let current = node.tables().get(&table.name).and_then(DynamoTable::from_table);
-        if current
+        let current_table = node.tables().get(&table.name).and_then(DynamoTable::from_table);
+        if current_table
             .is_none_or(|latest| latest.schema.expiry_changed_us != table.schema.expiry_changed_us)
         {
             return Err(error::no_table());
         }
         let (page, now_us) = (paginator.next_page(node).await?, node.cluster_time_us());
-        let stale = page.items.iter().filter(|(item, expires_at_us)| {
+        let stale_items = page.items.iter().filter(|(item, expires_at_us)| {
             !table.shape().has_correct_expiry(item, *expires_at_us, now_us)
         });
-        let edits = stale
+        let edits = stale_items
             .map(|(item, _)| Ok(ItemLocation::from_item(node, table, item)?.request(edit.clone())));
         let edits = edits.collect::<Result<_>>()?;
         node.execute_strict_batch(edits).await.into_iter().try_for_each(check_written)?;
@@ -157,7 +158,7 @@ async fn backfill_expiry_times(
         }
     }
     let put = RequestKind::Put {
-        value: change.into(),
+        value: marker_value.into(),
         content_type: "application/octet-stream".into(),
         expiry: ExpiryPolicy::Never,
         condition: Condition::None,

@@ -14,7 +14,7 @@ pub mod update;
 
 use std::sync::Arc;
 
-use kinfold_api::tables::{acquire, publish};
+use kinfold_api::tables::{lock_table_changes, publish};
 use kinfold_attributes::schema::Schema;
 use kinfold_cluster::access::Action;
 use kinfold_cluster::catalog::{CatalogChange, STREAM_RETENTION_MS};
@@ -46,24 +46,24 @@ impl RequestContext<'_> {
         change: impl FnOnce(&mut Schema, &DynamoTable) -> Result<()>,
     ) -> Result<(DynamoTable, DynamoTable)> {
         self.authorize_table(Action::Define, name)?;
-        let _lock = acquire(self.node, TABLE_CHANGE_TIMEOUT_MS).await?;
-        let before = self.authorized_table(name, Action::Define)?;
-        let mut schema = Schema::clone(&before.schema);
-        change(&mut schema, &before)?;
-        let mut definition = before.definition.clone();
+        let _lock = lock_table_changes(self.node, TABLE_CHANGE_TIMEOUT_MS).await?;
+        let old_table = self.authorized_table(name, Action::Define)?;
+        let mut schema = Schema::clone(&old_table.schema);
+        change(&mut schema, &old_table)?;
+        let mut definition = old_table.definition.clone();
         let has_stream =
             |schema: &Schema| schema.stream.as_ref().is_some_and(|stream| stream.is_on);
-        if has_stream(&before.schema) && !has_stream(&schema) {
+        if has_stream(&old_table.schema) && !has_stream(&schema) {
             // Disable the change history along with the stream, unless an operator configured a
             // longer retention.
             definition.history.take_if(|history| *history == STREAM_RETENTION_MS);
         }
         let change = CatalogChange::SetTable {
-            name: before.name.clone(),
+            name: old_table.name.clone(),
             definition: definition.with_schema(Arc::new(schema)),
-            base: Some(Box::new(before.definition.clone())),
+            base: Some(Box::new(old_table.definition.clone())),
         };
         self.publish(change).await?;
-        Ok((before, self.authorized_table(name, Action::Define)?))
+        Ok((old_table, self.authorized_table(name, Action::Define)?))
     }
 }

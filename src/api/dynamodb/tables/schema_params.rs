@@ -90,8 +90,8 @@ pub fn parse_key_schema(
         format!("KeySchemaElement(attributeName={name}, keyType={role})")
     };
     if request.has("KeySchema") {
-        let displayed = entries.iter().map(format_element).collect::<Vec<_>>().join(", ");
-        validator.check_length("keySchema", &format!("[{displayed}]"), entries.len(), 1..=2);
+        let displayed_value = entries.iter().map(format_element).collect::<Vec<_>>().join(", ");
+        validator.check_length("keySchema", &format!("[{displayed_value}]"), entries.len(), 1..=2);
     }
     Ok(entries)
 }
@@ -124,13 +124,14 @@ pub fn parse_throughput(
     request: &Params<'_>,
     is_on_demand: bool,
 ) -> Result<Option<Throughput>> {
-    let Some(specified) = request.object("ProvisionedThroughput")? else {
+    let Some(throughput_params) = request.object("ProvisionedThroughput")? else {
         return Ok(None);
     };
     let mut units = |param| {
         validator.with_path("provisionedThroughput", |validator| {
-            validator.require(&specified, param);
-            let units = validator.integer(&specified, param, i64::from(!is_on_demand)..=i64::MAX);
+            validator.require(&throughput_params, param);
+            let units =
+                validator.integer(&throughput_params, param, i64::from(!is_on_demand)..=i64::MAX);
             units.map(|units| units.unwrap_or_default() as i64)
         })
     };
@@ -158,10 +159,10 @@ impl IndexSpec {
         let non_key_attributes: Option<Vec<String>> = projection.get("NonKeyAttributes")?;
         let projection_type = validator.with_path("projection", |validator| {
             if let Some(non_key_attributes) = &non_key_attributes {
-                let displayed = format!("[{}]", non_key_attributes.join(", "));
+                let displayed_value = format!("[{}]", non_key_attributes.join(", "));
                 validator.check_length(
                     "nonKeyAttributes",
-                    &displayed,
+                    &displayed_value,
                     non_key_attributes.len(),
                     1..=MAX_PROJECTED_PER_INDEX,
                 );
@@ -226,15 +227,15 @@ impl IndexSpec {
             shows: projected_attributes,
             throughput: schema.throughput.and(self.throughput),
         });
-        let local = indexes.iter().filter(|index| index.is_local).count();
+        let local_index_count = indexes.iter().filter(|index| index.is_local).count();
         let projected = indexes.iter().flat_map(|index| index.shows.iter().flatten()).count();
         let counts = [
-            ("LocalSecondaryIndexes", local, MAX_LOCAL_INDEXES),
-            ("GlobalSecondaryIndexes", indexes.len() - local, MAX_GLOBAL_INDEXES),
+            ("LocalSecondaryIndexes", local_index_count, MAX_LOCAL_INDEXES),
+            ("GlobalSecondaryIndexes", indexes.len() - local_index_count, MAX_GLOBAL_INDEXES),
             ("projected attributes in all indexes", projected, MAX_PROJECTED_PER_TABLE),
         ];
-        let exceeded = counts.into_iter().find(|(_, count, limit)| count > limit);
-        exceeded.map_or(Ok(()), |(quantity, _, limit)| Err(error::too_many(quantity, limit)))
+        let exceeded_limit = counts.into_iter().find(|(_, count, limit)| count > limit);
+        exceeded_limit.map_or(Ok(()), |(quantity, _, limit)| Err(error::too_many(quantity, limit)))
     }
 }
 
@@ -244,16 +245,18 @@ pub fn parse_stream_specification(
     validator: &mut ParamValidator,
     request: &Params<'_>,
 ) -> Result<Option<Option<&'static str>>> {
-    let Some(specified) = request.object("StreamSpecification")? else {
+    let Some(stream_params) = request.object("StreamSpecification")? else {
         return Ok(None);
     };
-    let views = ["OLD_IMAGE", "KEYS_ONLY", "NEW_AND_OLD_IMAGES", "NEW_IMAGE"];
-    let view = validator.with_path("streamSpecification", |validator| {
-        validator.enum_value(&specified, "StreamViewType", &views)
+    let view_types = ["OLD_IMAGE", "KEYS_ONLY", "NEW_AND_OLD_IMAGES", "NEW_IMAGE"];
+    let view_type = validator.with_path("streamSpecification", |validator| {
+        validator.enum_value(&stream_params, "StreamViewType", &view_types)
     })?;
-    match specified.get("StreamEnabled")? {
-        Some(true) if !specified.has("StreamViewType") => Err(error::stream_view_type_mismatch()),
-        Some(true) => Ok(Some(view)),
+    match stream_params.get("StreamEnabled")? {
+        Some(true) if !stream_params.has("StreamViewType") => {
+            Err(error::stream_view_type_mismatch())
+        }
+        Some(true) => Ok(Some(view_type)),
         _ => Ok(Some(None)),
     }
 }
@@ -273,42 +276,43 @@ pub fn new_stream(view: &str, now_us: u64, has_prior_history: bool) -> StreamSet
 /// values they set. Returns false if the request has none.
 pub fn store_informational_settings(schema: &mut Schema, request: &Params<'_>) -> Result<bool> {
     let mut validator = ParamValidator::default();
-    let class =
+    let table_class =
         validator.enum_value(request, "TableClass", &["STANDARD", "STANDARD_INFREQUENT_ACCESS"])?;
     validator.finish()?;
     let encryption = match request.object("SSESpecification")? {
-        Some(specified) if specified.get("Enabled")? == Some(true) => {
-            let key = specified.string("KMSMasterKeyId")?.filter(|key| key.len() <= 2_048);
+        Some(settings) if settings.get("Enabled")? == Some(true) => {
+            let key = settings.string("KMSMasterKeyId")?.filter(|key| key.len() <= 2_048);
             let key = key.unwrap_or("arn:aws:kms:us-east-1:000000000000:alias/aws/dynamodb".into());
             Some(json!({"Status": "ENABLED", "SSEType": "KMS", "KMSMasterKeyArn": key}))
         }
-        specified => specified.map(|_| Value::Null),
+        settings => settings.map(|_| Value::Null),
     };
     let mut units = Vec::new();
     for (param, names) in [
         ("OnDemandThroughput", ["MaxReadRequestUnits", "MaxWriteRequestUnits"]),
         ("WarmThroughput", ["ReadUnitsPerSecond", "WriteUnitsPerSecond"]),
     ] {
-        let Some(specified) = request.object(param)? else {
+        let Some(settings) = request.object(param)? else {
             continue;
         };
         let mut description = json!({"Status": "ACTIVE"});
         for name in names {
-            specified
+            settings
                 .get::<i64>(name)?
                 .into_iter()
                 .for_each(|units| description[name] = json!(units));
         }
         units.push((param, Some(description)));
     }
-    let class = class.map(|class| json!({ "TableClass": class }));
-    let entries =
-        [("TableClassSummary", class), ("SSEDescription", encryption)].into_iter().chain(units);
-    let specified: Vec<_> =
+    let table_class = table_class.map(|table_class| json!({ "TableClass": table_class }));
+    let entries = [("TableClassSummary", table_class), ("SSEDescription", encryption)]
+        .into_iter()
+        .chain(units);
+    let settings: Vec<_> =
         entries.filter_map(|(name, description)| Some((name, description?))).collect();
     schema.shown.extend(
-        specified.iter().map(|(name, description)| ((*name).to_owned(), description.to_string())),
+        settings.iter().map(|(name, description)| ((*name).to_owned(), description.to_string())),
     );
     schema.shown.retain(|_, json| json != "null");
-    Ok(!specified.is_empty())
+    Ok(!settings.is_empty())
 }

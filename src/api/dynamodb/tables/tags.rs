@@ -65,11 +65,11 @@ pub async fn untag_resource(
     validator.require(request, "TagKeys");
     let keys: Vec<String> = request.get("TagKeys")?.unwrap_or_default();
     let (_, name) = parse_resource_arn(request, validator)?;
-    let removed = context.update_schema(&name, |schema, _| {
+    let schema_update = context.update_schema(&name, |schema, _| {
         schema.tags.retain(|key, _| !keys.contains(key));
         Ok(())
     });
-    removed.await.map(|_| JsonObject::default())
+    schema_update.await.map(|_| JsonObject::default())
 }
 
 pub async fn list_tags_of_resource(

@@ -111,7 +111,7 @@ pub async fn update_table(
     let is_on_demand = schema_params::parse_billing_mode(&mut validator, request)?;
     let throughput =
         schema_params::parse_throughput(&mut validator, request, is_on_demand == Some(true))?;
-    let view = schema_params::parse_stream_specification(&mut validator, request)?;
+    let stream_view_type = schema_params::parse_stream_specification(&mut validator, request)?;
     let changes = schema_params::parse_each(
         &mut validator,
         request,
@@ -128,14 +128,14 @@ pub async fn update_table(
     }
     let change = |schema: &mut Schema, table: &DynamoTable| {
         let existing_keys = key_attributes(table.shape());
-        let differs = |key: &&KeyAttribute| {
+        let is_redefined = |key: &&KeyAttribute| {
             existing_keys.iter().any(|entry| entry.name == key.name && entry != key)
         };
-        if let Some(key) = definitions.iter().find(differs) {
+        if let Some(key) = definitions.iter().find(is_redefined) {
             return Err(error::redefined(&key.name));
         }
         let has_other_changes = schema_params::store_informational_settings(schema, request)?
-            || view.is_some()
+            || stream_view_type.is_some()
             || is_protected.is_some()
             || !changes.is_empty();
         update_billing(schema, is_on_demand, throughput)?;
@@ -145,24 +145,24 @@ pub async fn update_table(
             _ => {}
         }
         schema.is_protected = is_protected.unwrap_or(schema.is_protected);
-        view.map_or(Ok(()), |view| {
-            update_stream(schema, table, view, context.node.cluster_time_us())
+        stream_view_type.map_or(Ok(()), |stream_view_type| {
+            update_stream(schema, table, stream_view_type, context.node.cluster_time_us())
         })?;
         changes.into_iter().try_for_each(|change| change.apply(schema, &definitions))
     };
-    let (before, after) = context.update_schema(&name, change).await?;
+    let (old_table, new_table) = context.update_schema(&name, change).await?;
     let has_index = |table: &DynamoTable, name: &str| {
         table.shape().indexes.iter().any(|entry| entry.name == name)
     };
-    let status = |name: &str| match (has_index(&before, name), has_index(&after, name)) {
+    let status = |name: &str| match (has_index(&old_table, name), has_index(&new_table, name)) {
         (false, _) => "CREATING",
         (_, false) => "DELETING",
         _ => "ACTIVE",
     };
-    let index_deleted = after.shape().indexes.len() < before.shape().indexes.len();
+    let index_deleted = new_table.shape().indexes.len() < old_table.shape().indexes.len();
     let description = table_description(
         context,
-        if index_deleted { &before } else { &after },
+        if index_deleted { &old_table } else { &new_table },
         "UPDATING",
         &status,
     );

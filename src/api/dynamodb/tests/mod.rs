@@ -17,10 +17,10 @@ use crate::partiql::statements::Statement;
 
 /// Parses `text` as the expression parameter `param`, with the reference model's values defined as
 /// placeholders.
-fn parse<T>(
+fn parse_expression<T>(
     param: &str,
     text: &str,
-    read: impl Fn(&mut RequestExpressions<'_, '_>) -> Result<T>,
+    parse_param: impl Fn(&mut RequestExpressions<'_, '_>) -> Result<T>,
 ) -> Result<T> {
     let values: Value = reference_model::values()
         .into_iter()
@@ -31,11 +31,11 @@ fn parse<T>(
     let request = json!({param: text, "ExpressionAttributeValues": values, "ExpressionAttributeNames": names});
     let request = request.to_string();
     let request = Params::parse(request.as_bytes())?;
-    read(&mut RequestExpressions::from_request(&request, &[], &[param])?)
+    parse_param(&mut RequestExpressions::from_request(&request, &[], &[param])?)
 }
 
 fn parse_condition(text: &str) -> Result<Condition> {
-    let parsed = parse("FilterExpression", text, |expressions| {
+    let parsed = parse_expression("FilterExpression", text, |expressions| {
         expressions.condition("FilterExpression", "")
     });
     parsed.map(|condition| condition.expect("the request has a filter"))
@@ -46,7 +46,7 @@ fn item_from_json(json: &Value) -> Attributes {
 }
 
 fn apply_update(text: &str, old: &Value) -> std::result::Result<Attributes, AttributeError> {
-    let update = parse("UpdateExpression", text, |input| input.update()).expect(text);
+    let update = parse_expression("UpdateExpression", text, |input| input.update()).expect(text);
     update.apply(&item_from_json(old))
 }
 
@@ -87,9 +87,9 @@ proptest! {
     fn parsers_never_panic(text in random_token_sequence(), stored in reference_model::arbitrary_item()) {
         let stored = item_from_json(&stored);
         let _ = parse_condition(&text).map(|input| input.evaluate(&stored));
-        let _ = parse("ProjectionExpression", &text, |input| input.projection()).map(|input| project(&stored, input.iter().flatten()));
+        let _ = parse_expression("ProjectionExpression", &text, |input| input.projection()).map(|input| project(&stored, input.iter().flatten()));
         for prefix in ["", "SET a = ", "REMOVE "] {
-            let _ = parse("UpdateExpression", &format!("{prefix}{text}"), |input| input.update()).map(|input| input.apply(&stored));
+            let _ = parse_expression("UpdateExpression", &format!("{prefix}{text}"), |input| input.update()).map(|input| input.apply(&stored));
         }
         for prefix in ["", "SELECT * FROM t WHERE ", "INSERT INTO t VALUE {'a': ", "UPDATE t SET a = "] {
             let _ = Statement::parse(&format!("{prefix}{text}"), Vec::new());
@@ -99,15 +99,17 @@ proptest! {
 
 #[test]
 fn parser_nesting_depth_is_limited() {
-    for open in ["(", "NOT ", "size("] {
-        let rejected = parse_condition(&open.repeat(4_096 / open.len())).expect_err(open);
-        assert!(rejected.message.contains("too many operators"), "{rejected:?}");
+    for opening_token in ["(", "NOT ", "size("] {
+        let error = parse_condition(&opening_token.repeat(4_096 / opening_token.len()))
+            .expect_err(opening_token);
+        assert!(error.message.contains("too many operators"), "{error:?}");
     }
     assert!(
         Statement::parse(&format!("INSERT INTO t VALUE {}", "[".repeat(8_000)), Vec::new())
             .is_err()
     );
-    // Client libraries nest parentheses like this when they chain 290 conditions.
+    // Deep but realistic nesting must still parse: client libraries nest one pair of parentheses
+    // per chained condition (290 here).
     let chain = format!("{}a=b{}", "(".repeat(290), " OR a=b)".repeat(290));
     assert!(parse_condition(&chain).is_ok());
 }
@@ -126,10 +128,11 @@ fn highest_priority_error_is_reported() {
         ("Contains(a, :v0)", "Invalid function name; function: Contains"),
         ("size(a)", "not allowed to be used this way"),
     ] {
-        let rejected = parse_condition(text).expect_err(text).message;
+        let error_message = parse_condition(text).expect_err(text).message;
         assert!(
-            rejected.starts_with("Invalid FilterExpression: ") && rejected.contains(expected_text),
-            "{rejected}"
+            error_message.starts_with("Invalid FilterExpression: ")
+                && error_message.contains(expected_text),
+            "{error_message}"
         );
     }
 }

@@ -15,8 +15,8 @@ const PATHS: [(&str, &str); 6] = [
     ("c[0]", "/c/L/0"),
 ];
 
-/// Returns the values of the placeholders `:v0`, `:v1` and so on. The first four have ordered
-/// types.
+/// Returns the values of the expression placeholders `:v0`, `:v1` and so on. The first four are
+/// strings and numbers, which support `<` and `>`.
 pub fn values() -> Vec<Value> {
     vec![
         json!({"S": "a"}),
@@ -74,13 +74,13 @@ pub fn arbitrary_condition() -> impl Strategy<Value = ModelCondition> {
     })
 }
 
-fn number(value: &Value) -> Option<i64> {
+fn as_number(value: &Value) -> Option<i64> {
     value["N"].as_str()?.parse().ok()
 }
 
-fn order(lhs: &Value, rhs: &Value) -> Option<std::cmp::Ordering> {
+fn compare_values(lhs: &Value, rhs: &Value) -> Option<std::cmp::Ordering> {
     let strings = lhs["S"].as_str().zip(rhs["S"].as_str()).map(|(lhs, rhs)| lhs.cmp(rhs));
-    strings.or(number(lhs).zip(number(rhs)).map(|(lhs, rhs)| lhs.cmp(&rhs)))
+    strings.or(as_number(lhs).zip(as_number(rhs)).map(|(lhs, rhs)| lhs.cmp(&rhs)))
 }
 
 impl ModelCondition {
@@ -131,29 +131,29 @@ impl ModelCondition {
             return ["<>", "attribute_not_exists"].contains(&operator);
         };
         let strings = actual["S"].as_str().zip(value["S"].as_str());
-        let has = |haystack: &Value, lhs: &Value| {
+        let array_contains = |haystack: &Value, lhs: &Value| {
             haystack.as_array().is_some_and(|haystack| haystack.contains(lhs))
         };
-        let members = |x: &Value| x.as_array().map(Vec::len).or(x.as_object().map(Map::len));
+        let member_count = |x: &Value| x.as_array().map(Vec::len).or(x.as_object().map(Map::len));
         let size = ["SS", "L", "M"]
             .iter()
-            .find_map(|x| members(&actual[x]))
+            .find_map(|x| member_count(&actual[x]))
             .or(actual["S"].as_str().map(str::len));
-        let order = order(actual, value);
+        let order = compare_values(actual, value);
         match operator {
             "=" => actual == value,
             "<>" => actual != value,
             "IN" => actual == value || *actual == values()[0],
             "attribute_exists" => true,
             "attribute_not_exists" => false,
-            "size" => size.is_some_and(|size| Some(size as i64) == number(value)),
+            "size" => size.is_some_and(|size| Some(size as i64) == as_number(value)),
             "begins_with" => strings.is_some_and(|(haystack, prefix)| haystack.starts_with(prefix)),
             "contains" => {
                 strings.is_some_and(|(haystack, part)| haystack.contains(part))
-                    || has(&actual["SS"], &value["S"])
-                    || has(&actual["L"], value)
+                    || array_contains(&actual["SS"], &value["S"])
+                    || array_contains(&actual["L"], value)
             }
-            "BETWEEN" => number(actual).is_some_and(|x| x >= 2 && Some(x) <= number(value)),
+            "BETWEEN" => as_number(actual).is_some_and(|x| x >= 2 && Some(x) <= as_number(value)),
             "<" => order.is_some_and(|x| x.is_lt()),
             "<=" => order.is_some_and(|x| x.is_le()),
             ">" => order.is_some_and(|x| x.is_gt()),
@@ -196,35 +196,36 @@ pub fn update_text(changes: &[ModelUpdateAction]) -> String {
     clauses.iter().map(|(clause, elements)| format!("{clause} {} ", elements.join(", "))).collect()
 }
 
-/// Applies an update to `old`. Returns `None` if DynamoDB would reject it.
+/// Applies the update actions `changes` to the item `old`. Returns `None` if DynamoDB would reject
+/// the update.
 pub fn apply_update(changes: &[ModelUpdateAction], old: &Value) -> Option<Value> {
-    let mut new = old.as_object()?.clone();
+    let mut new_item = old.as_object()?.clone();
     let number_value = |number: i64| json!({"N": number.to_string()});
     for (name, (action, path, value)) in changes {
-        let (read, value) = (old.pointer(PATHS[*path].1), &values()[*value]);
+        let (path_operand, value) = (old.pointer(PATHS[*path].1), &values()[*value]);
         let result = match (*action, old.get(name)) {
             ("REMOVE", _) | ("DELETE", None) => None,
-            ("copy", _) => Some(read?.clone()),
-            ("if_not_exists", _) => Some(read.unwrap_or(value).clone()),
-            ("+", _) => Some(number_value(number(read?)? + number(value)?)),
-            ("-", _) => Some(number_value(number(read?)? - number(value)?)),
+            ("copy", _) => Some(path_operand?.clone()),
+            ("if_not_exists", _) => Some(path_operand.unwrap_or(value).clone()),
+            ("+", _) => Some(number_value(as_number(path_operand?)? + as_number(value)?)),
+            ("-", _) => Some(number_value(as_number(path_operand?)? - as_number(value)?)),
             ("list_append", _) => Some(
-                json!({"L": ([read?["L"].as_array()?.clone(), value["L"].as_array()?.clone()].concat())}),
+                json!({"L": ([path_operand?["L"].as_array()?.clone(), value["L"].as_array()?.clone()].concat())}),
             ),
             ("ADD", None) => Some(value.clone()),
-            ("ADD", Some(current)) if number(current).is_some() => {
-                Some(number_value(number(current)? + number(value)?))
+            ("ADD", Some(current)) if as_number(current).is_some() => {
+                Some(number_value(as_number(current)? + as_number(value)?))
             }
             (_, current) => {
-                let (current, given) = (current?["SS"].as_array()?, value["SS"].as_array()?);
+                let (current, operand_set) = (current?["SS"].as_array()?, value["SS"].as_array()?);
                 let mut elements: Vec<&Value> =
-                    current.iter().filter(|element| !given.contains(element)).collect();
-                elements.extend(given.iter().filter(|_| *action == "ADD"));
+                    current.iter().filter(|element| !operand_set.contains(element)).collect();
+                elements.extend(operand_set.iter().filter(|_| *action == "ADD"));
                 (!elements.is_empty()).then(|| json!({ "SS": elements }))
             }
         };
-        new.remove(*name);
-        new.extend(result.map(|result| ((*name).to_owned(), result)));
+        new_item.remove(*name);
+        new_item.extend(result.map(|result| ((*name).to_owned(), result)));
     }
-    Some(new.into())
+    Some(new_item.into())
 }

@@ -105,15 +105,15 @@ impl AllowedHosts {
         let Some((host, _)) = split_host_port(text) else {
             return false;
         };
-        let bare = host.trim_start_matches('[').trim_end_matches(']');
-        let bare = bare.strip_suffix('.').unwrap_or(bare);
-        // Single-label names cannot be registered publicly, so they cannot be used for DNS
-        // rebinding. Proxies send such names; nginx sends its `upstream` name.
-        let is_single_label = !bare.is_empty() && !bare.contains('.');
-        bare.parse::<IpAddr>().is_ok()
+        let normalized_host = host.trim_start_matches('[').trim_end_matches(']');
+        let normalized_host = normalized_host.strip_suffix('.').unwrap_or(normalized_host);
+        // Allow host names without a dot: they cannot be registered publicly, so they cannot be
+        // used for DNS rebinding. For example, nginx sends its `upstream` name as the host.
+        let is_single_label = !normalized_host.is_empty() && !normalized_host.contains('.');
+        normalized_host.parse::<IpAddr>().is_ok()
             || is_single_label
-            || bare.ends_with(".localhost")
-            || self.names.iter().any(|name| name == bare)
+            || normalized_host.ends_with(".localhost")
+            || self.names.iter().any(|name| name == normalized_host)
     }
 }
 
@@ -157,9 +157,9 @@ impl BrowserPolicy {
         }
         let is_same_origin = match headers.get(SEC_FETCH_SITE) {
             Some(from) => {
-                let navigates = matches!(parts.method, Method::GET | Method::HEAD)
+                let is_navigation = matches!(parts.method, Method::GET | Method::HEAD)
                     && headers.get(SEC_FETCH_MODE).is_some_and(|mode| mode == "navigate");
-                from == "same-origin" || from == "none" || navigates
+                from == "same-origin" || from == "none" || is_navigation
             }
             None => {
                 origin.is_none() || site.is_some_and(|site| matches_host_header(&site, headers))
@@ -286,7 +286,8 @@ mod tests {
             (vec![("origin", "https://shop.example:443"), ("sec-fetch-site", "cross-site")], true),
             (vec![("origin", "http://shop.example")], false),
             (vec![("origin", "http://localhost:3000")], true),
-            // The exemption for top-level navigation does not apply to PUT.
+            // A cross-site PUT is rejected even if marked as a top-level navigation: only GET and
+            // HEAD navigations are allowed.
             (vec![("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate")], false),
         ] {
             let mut parts = put_request(&[&[host][..], &headers].concat());

@@ -45,7 +45,8 @@ struct AccessKeyRequest {
     expires: Option<Value>,
     #[serde(default, deserialize_with = "deserialize_present")]
     limits: Option<Option<RateLimits>>,
-    /// The hash of the key's secret, when restoring from a backup. See [`restore_key`].
+    /// The hash of the access key's secret, set only when restoring the key from a backup. See
+    /// [`restore_key`].
     hash: Option<String>,
     /// Whether to also generate a signing secret for the DynamoDB API.
     #[serde(default)]
@@ -87,8 +88,8 @@ impl GrantList {
     }
 }
 
-/// Parses a key's expiry: a duration such as `90d`, or a timestamp. Returns `None` if the key never
-/// expires.
+/// Parses an access key's expiry: a duration such as `90d`, or a timestamp. Returns `None` if the
+/// access key never expires.
 fn parse_expiry(value: &Value, now_us: u64) -> Result<Option<u64>, Problem> {
     match value {
         Value::Null => Ok(None),
@@ -116,15 +117,17 @@ fn validated_name(text: &str) -> Result<&str, Problem> {
     })
 }
 
-/// The caller's privileges for managing access keys, which bound the keys that it may create.
+/// The privileges of a caller that manages access keys. An access key that the caller creates
+/// cannot exceed these privileges.
 struct KeyIssuer {
     creator: KeyCreator,
     grants: Vec<Grant>,
-    /// When the caller's own key expires; `None` if it never does.
+    /// Expiry time of the caller's own access key, in microseconds since the Unix epoch; `None` if
+    /// the key never expires.
     expires_at_us: Option<u64>,
     limits: RateLimits,
-    /// For a signed request, the new key's id, derived from the nonce. A replay on another node
-    /// therefore cannot create a second key.
+    /// The id for the new access key, derived from the nonce of a request signed with the cluster
+    /// secret. Replaying the request on another node therefore cannot create a second key.
     new_key_id: Option<KeyId>,
 }
 
@@ -165,17 +168,16 @@ impl KeyIssuer {
     fn from_signature(now_us: u64, request: &ApiRequest<'_>, body: &[u8]) -> Result<Self, Problem> {
         let header = request.parts.headers.get(hyper::header::AUTHORIZATION);
         let header = header.and_then(|header| header.to_str().ok());
-        let signed = SignableRequest {
+        let signed_request = SignableRequest {
             method: request.parts.method.as_str(),
             path: request.parts.uri.path_and_query().map_or("", |path| path.as_str()),
             body,
         };
         let secrets = request.caller.access_control.secrets.as_ref();
         let secrets = secrets.ok_or_else(|| AuthFailure::UnknownKey.problem())?.get();
-        let nonce =
-            signed.verify(&secrets, now_us, header.unwrap_or_default()).map_err(|error| {
-                AuthFailure::UnknownKey.problem().with_prefix(format_args!("{error}; "))
-            })?;
+        let nonce = signed_request.verify(&secrets, now_us, header.unwrap_or_default()).map_err(
+            |error| AuthFailure::UnknownKey.problem().with_prefix(format_args!("{error}; ")),
+        )?;
         let mut id = KeyId([0; 10]);
         id.0.copy_from_slice(&nonce[..10]);
         Ok(KeyIssuer {
@@ -271,7 +273,7 @@ async fn handle_keys(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
     let keys = catalog.keys().filter(|(_, key)| issuer.can_manage(key));
     let keys: Vec<Value> =
         keys.map(|(id, key)| Value::Object(key_to_json(id, key, now_us))).collect();
-    Ok(crate::json(StatusCode::OK, &json!({ "keys": keys })))
+    Ok(crate::json_response(StatusCode::OK, &json!({ "keys": keys })))
 }
 
 /// Lists all access keys with their secret hashes, for a backup. Requires `read` and `observe` on
@@ -282,23 +284,26 @@ fn list_keys_for_backup(request: &ApiRequest<'_>, catalog: &Catalog, now_us: u64
     let keys = catalog.keys().map(|(id, key)| {
         let mut document = key_to_json(id, key, now_us);
         document.insert("hash".into(), STANDARD.encode(key.secret_hash).into());
-        document
-            .extend(key.signing_secret.as_ref().map(|sealed| ("signing".into(), sealed.to_json())));
+        document.extend(
+            key.signing_secret
+                .as_ref()
+                .map(|encrypted_secret| ("signing".into(), encrypted_secret.to_json())),
+        );
         Value::Object(document)
     });
     let keys: Vec<Value> = keys.collect();
-    Ok(crate::json(StatusCode::OK, &json!({ "keys": keys })))
+    Ok(crate::json_response(StatusCode::OK, &json!({ "keys": keys })))
 }
 
 /// Recreates an access key from a backup, so that its existing secret works again.
 async fn restore_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
-    let (issuer, requested) = read_key_request(node, request).await?;
+    let (issuer, key_request) = read_key_request(node, request).await?;
     let now_us = node.cluster_time_us();
     let id: KeyId =
         id.trim().parse().map_err(|error| Problem::bad_request(format_args!("{error}")))?;
-    let hash = requested.hash.as_deref().and_then(|text| STANDARD.decode(text).ok());
+    let hash = key_request.hash.as_deref().and_then(|text| STANDARD.decode(text).ok());
     let secret_hash = hash.and_then(|hash| hash.try_into().ok()).ok_or_else(|| {
         Problem::bad_request(
             "hash must be a value that GET /v1/access/keys?hashes=true returns; a POST creates a \
@@ -306,25 +311,25 @@ async fn restore_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> Api
         )
     })?;
     let key = AccessKey {
-        name: validated_name(requested.name.as_deref().unwrap_or_default())?.into(),
+        name: validated_name(key_request.name.as_deref().unwrap_or_default())?.into(),
         secret_hash,
-        grants: requested.allow.map_or(Ok(Vec::new()), GrantList::grants)?,
-        expires_at_us: match requested.expires {
+        grants: key_request.allow.map_or(Ok(Vec::new()), GrantList::grants)?,
+        expires_at_us: match key_request.expires {
             Some(value) => parse_expiry(&value, now_us)?,
             None => None,
         },
         created_by: issuer.creator,
         created_at_us: now_us,
-        limits: requested.limits.flatten().unwrap_or_default(),
+        limits: key_request.limits.flatten().unwrap_or_default(),
         is_revoked: false,
         keeps_children: false,
-        signing_secret: requested.signing.as_ref().and_then(EncryptedSecret::from_json),
+        signing_secret: key_request.signing.as_ref().and_then(EncryptedSecret::from_json),
     };
     issuer.check_delegation(&key)?;
     let document = key_to_json(id, &key, now_us);
     let change = CatalogChange::SetKey { id, key: Box::new(key), base: None };
     publish(node, request, change, timeout_ms).await?;
-    Ok(crate::json(StatusCode::CREATED, &Value::Object(document)))
+    Ok(crate::json_response(StatusCode::CREATED, &Value::Object(document)))
 }
 
 /// Handles `GET`, `PUT`, `PATCH` and `DELETE /v1/access/keys/{id}`.
@@ -340,7 +345,7 @@ async fn handle_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiR
             let catalog = node.catalog();
             let (id, key) = issuer.find(&catalog, &id)?;
             let document = key_to_json(id, key, node.cluster_time_us());
-            Ok(crate::json(StatusCode::OK, &Value::Object(document)))
+            Ok(crate::json_response(StatusCode::OK, &Value::Object(document)))
         }
     }
 }
@@ -354,45 +359,45 @@ async fn read_key_request(
     headers::require_content_type(&request.parts.headers, &[headers::JSON])?;
     let body = request.body.read(MAX_BODY_BYTES).await?;
     let issuer = KeyIssuer::authenticate(node, request, &body)?;
-    let requested = serde_json::from_slice(&json_body::as_utf8(&body)?).map_err(|error| {
+    let key_request = serde_json::from_slice(&json_body::as_utf8(&body)?).map_err(|error| {
         Problem::bad_request(format_args!(
             "{error}; the body is like {{\"name\":\"shop\",\"allow\":[\"read,write:carts\"],\
              \"expires\":\"90d\"}}"
         ))
     })?;
-    Ok((issuer, requested))
+    Ok((issuer, key_request))
 }
 
 async fn create_key(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
-    let (issuer, requested) = read_key_request(node, request).await?;
+    let (issuer, key_request) = read_key_request(node, request).await?;
     let now_us = node.cluster_time_us();
     let mut rng = SeededRng::from_system();
     let token = Token {
         id: issuer.new_key_id.unwrap_or_else(|| KeyId(rng.bytes())),
         secret: Secret(rng.bytes()),
     };
-    let secrets = request.caller.access_control.secrets.as_ref().filter(|_| requested.aws);
+    let secrets = request.caller.access_control.secrets.as_ref().filter(|_| key_request.aws);
     let signing = secrets.map(|secrets| {
         (Secret(rng.bytes()), signing_secrets::encryption_pads(&secrets.get(), token.id))
     });
-    let allow = requested.allow.ok_or_else(|| {
+    let allow = key_request.allow.ok_or_else(|| {
         Problem::bad_request(
             "allow is missing: list the key's permissions, like [\"read,write:carts\"]",
         )
     })?;
     let key = AccessKey {
-        name: validated_name(requested.name.as_deref().unwrap_or_default())?.into(),
+        name: validated_name(key_request.name.as_deref().unwrap_or_default())?.into(),
         secret_hash: token.secret.hash(),
         grants: allow.grants()?,
-        expires_at_us: match requested.expires {
+        expires_at_us: match key_request.expires {
             Some(value) => parse_expiry(&value, now_us)?,
             None => issuer.expires_at_us,
         },
         created_by: issuer.creator,
         created_at_us: now_us,
-        limits: requested.limits.flatten().unwrap_or(issuer.limits),
+        limits: key_request.limits.flatten().unwrap_or(issuer.limits),
         is_revoked: false,
         keeps_children: false,
         signing_secret: signing.as_ref().map(|(secret, pads)| EncryptedSecret::new(secret, pads)),
@@ -400,47 +405,48 @@ async fn create_key(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
     issuer.check_delegation(&key)?;
     let mut document = key_to_json(token.id, &key, now_us);
     let change = CatalogChange::SetKey { id: token.id, key: Box::new(key), base: None };
-    let applied = publish(node, request, change, timeout_ms).await?;
+    let change_outcome = publish(node, request, change, timeout_ms).await?;
     document.insert("key".into(), token.reveal().into());
     if let Some((secret, _)) = signing {
         document.insert("aws_access_key_id".into(), token.id.to_aws_access_key_id().into());
         document.insert("aws_secret_access_key".into(), secret.to_aws_secret_access_key().into());
     }
-    document.insert("unconfirmed".into(), json!(applied.unconfirmed_nodes));
-    Ok(crate::json(StatusCode::CREATED, &Value::Object(document)))
+    document.insert("unconfirmed".into(), json!(change_outcome.unconfirmed_nodes));
+    Ok(crate::json_response(StatusCode::CREATED, &Value::Object(document)))
 }
 
 async fn update_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
-    let (issuer, requested) = read_key_request(node, request).await?;
+    let (issuer, key_request) = read_key_request(node, request).await?;
     let now_us = node.cluster_time_us();
     let catalog = node.catalog();
-    let (id, current) = issuer.find(&catalog, id)?;
-    let mut key = current.clone();
-    if let Some(text) = &requested.name {
+    let (id, current_key) = issuer.find(&catalog, id)?;
+    let mut key = current_key.clone();
+    if let Some(text) = &key_request.name {
         key.name = validated_name(text)?.into();
     }
-    if let Some(allow) = requested.allow {
+    if let Some(allow) = key_request.allow {
         key.grants = allow.grants()?;
     }
-    if let Some(value) = &requested.expires {
+    if let Some(value) = &key_request.expires {
         key.expires_at_us = parse_expiry(value, now_us)?;
     }
-    if let Some(limits) = requested.limits {
+    if let Some(limits) = key_request.limits {
         key.limits = limits.unwrap_or_default();
     }
-    // Check delegation only if the grants, expiry or rate limits change.
+    // If the access key's grants, expiry or rate limits change, check that they do not exceed the
+    // caller's own.
     let privileges = |key: &AccessKey| (key.grants.clone(), key.expires_at_us, key.limits);
-    if privileges(&key) != privileges(current) {
+    if privileges(&key) != privileges(current_key) {
         issuer.check_delegation(&key)?;
     }
     let mut document = key_to_json(id, &key, now_us);
     let change =
-        CatalogChange::SetKey { id, key: Box::new(key), base: Some(Box::new(current.clone())) };
-    let applied = publish(node, request, change, timeout_ms).await?;
-    document.insert("unconfirmed".into(), json!(applied.unconfirmed_nodes));
-    Ok(crate::json(StatusCode::OK, &Value::Object(document)))
+        CatalogChange::SetKey { id, key: Box::new(key), base: Some(Box::new(current_key.clone())) };
+    let change_outcome = publish(node, request, change, timeout_ms).await?;
+    document.insert("unconfirmed".into(), json!(change_outcome.unconfirmed_nodes));
+    Ok(crate::json_response(StatusCode::OK, &Value::Object(document)))
 }
 
 async fn revoke_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
@@ -451,11 +457,11 @@ async fn revoke_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiR
     let catalog = node.catalog();
     let (id, _) = issuer.find(&catalog, id)?;
     let ids = if keep_child_keys { BTreeSet::from([id]) } else { catalog.with_descendants([id]) };
-    let revoked: Vec<String> = ids.iter().map(ToString::to_string).collect();
+    let revoked_ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
     let change = CatalogChange::RevokeKeys { ids, keeps_children: keep_child_keys };
-    let applied = publish(node, request, change, timeout_ms).await?;
-    let document = json!({"revoked": revoked, "unconfirmed": applied.unconfirmed_nodes});
-    Ok(crate::json(StatusCode::OK, &document))
+    let change_outcome = publish(node, request, change, timeout_ms).await?;
+    let document = json!({"revoked": revoked_ids, "unconfirmed": change_outcome.unconfirmed_nodes});
+    Ok(crate::json_response(StatusCode::OK, &document))
 }
 
 async fn publish(
@@ -466,9 +472,9 @@ async fn publish(
 ) -> Result<ChangeOutcome, Problem> {
     let description =
         kinfold_node::cluster_events::describe_catalog_change(&node.catalog(), &change);
-    let applied = node.publish_catalog_change(change, timeout_ms).await?;
+    let change_outcome = node.publish_catalog_change(change, timeout_ms).await?;
     audit::record_change(request, node.name(), &description);
-    Ok(applied)
+    Ok(change_outcome)
 }
 
 #[cfg(test)]

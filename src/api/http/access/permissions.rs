@@ -94,8 +94,8 @@ impl AuthorizationRequest<'_> {
         self.caller.authorize(action, Scope::Cluster)
     }
 
-    /// Requires the `define` permission on every table that uses the module, and on at least one
-    /// table.
+    /// Authorizes a change to a WASM module. Requires the `define` permission on every table that
+    /// uses the module or, if the module is unused, on any one table.
     pub fn authorize_module_change(&self) -> Result<(), Problem> {
         let (caller, name) = (self.caller, self.resource_name());
         let catalog = caller.catalog.as_deref();

@@ -22,8 +22,8 @@ use crate::problem::{ErrorCode, Problem};
 pub struct RateLimitScope {
     /// The table to charge, or `None` if only the access key's limits apply.
     table: Option<(TableId, Arc<str>)>,
-    /// The bucket id, limits and display name of the table and of the access key, for each that is
-    /// limited.
+    /// One entry each for the table and the access key, if rate-limited: token bucket id, limits
+    /// and display name.
     limits: Vec<(BucketId, RateLimits, String)>,
 }
 
@@ -111,7 +111,8 @@ pub mod usage {
 
     use super::Usage;
 
-    /// The cost of reading one item, excluding its size, which is charged later.
+    /// The rate limit cost of reading one item. The response bytes are charged separately, after
+    /// the read.
     pub const SINGLE_READ: Usage = Usage { reads: 1, writes: 0, bytes: 0 };
 
     /// Returns the cost of writing one item of `bytes` bytes.
@@ -119,7 +120,8 @@ pub mod usage {
         Usage { reads: 0, writes: 1, bytes: bytes as u64 }
     }
 
-    /// Returns the cost of a result page, minus the one read charged on admission.
+    /// Returns the rate limit cost of a result page, minus the one read already charged when the
+    /// request was admitted.
     pub fn for_page(items: usize, bytes: usize) -> Usage {
         Usage { reads: (items as u64).saturating_sub(1), writes: 0, bytes: bytes as u64 }
     }
@@ -135,18 +137,18 @@ pub fn admit(node: &Node, charges: &[(&RateLimitScope, Usage)]) -> Result<(), Pr
     let token_requests: Vec<BucketCharge> =
         charges.iter().flat_map(|(scope, usage)| scope.token_requests(*usage)).collect();
     if !token_requests.is_empty() {
-        node.admit_usage(&token_requests).map_err(|(index, exceeded)| {
+        node.admit_usage(&token_requests).map_err(|(index, limit_error)| {
             let mut names = charges.iter().flat_map(|(scope, _)| &scope.limits);
             let subject = names.nth(index).map_or("", |(_, _, name)| name);
-            throttled_error(subject, exceeded)
+            throttled_error(subject, limit_error)
         })?;
     }
     charges.iter().for_each(|(scope, usage)| scope.record_table_usage(node, *usage));
     Ok(())
 }
 
-fn throttled_error(subject: &str, exceeded: LimitExceeded) -> Problem {
-    let LimitExceeded { limit, rate, retry_after_ms } = exceeded;
+fn throttled_error(subject: &str, limit_error: LimitExceeded) -> Problem {
+    let LimitExceeded { limit, rate, retry_after_ms } = limit_error;
     let seconds = retry_after_ms.div_ceil(1000).max(1);
     Problem::new(
         ErrorCode::Throttled,

@@ -44,11 +44,11 @@ impl RejectionCounter {
         now_ms.saturating_sub(self.window_start_ms) >= LOG_INTERVAL_MS
     }
 
-    /// Records a rejection. Returns the number of suppressed messages if this one should be logged,
-    /// and `None` otherwise.
+    /// Records a rejection. If the rejection should be logged, returns the number of log messages
+    /// suppressed since the previous one; otherwise returns `None`.
     fn record(&mut self, now_ms: u64) -> Option<u64> {
         self.rejections += 1;
-        let suppressed = self.rejections - self.logged_rejections - 1;
+        let suppressed_count = self.rejections - self.logged_rejections - 1;
         if self.is_expired(now_ms) {
             *self =
                 RejectionCounter { window_start_ms: now_ms, rejections: 1, logged_rejections: 1 };
@@ -57,7 +57,7 @@ impl RejectionCounter {
         } else {
             return None;
         }
-        Some(suppressed)
+        Some(suppressed_count)
     }
 }
 
@@ -88,8 +88,9 @@ impl RejectionLog {
                 return None;
             }
         }
-        let new = RejectionCounter { window_start_ms: now_ms, ..RejectionCounter::default() };
-        counters.entry((client, reason)).or_insert(new).record(now_ms)
+        let new_counter =
+            RejectionCounter { window_start_ms: now_ms, ..RejectionCounter::default() };
+        counters.entry((client, reason)).or_insert(new_counter).record(now_ms)
     }
 }
 

@@ -19,7 +19,8 @@ const REENCRYPT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for publishing a re-encrypted secret to peers. Peers that miss it get it through gossip.
 const PUBLISH_TIMEOUT_MS: u64 = 2_000;
 
-/// Derives the pads that encrypt an access key's signing secret, one for each cluster secret.
+/// Derives the one-time pads that encrypt an access key's signing secret, one pad per cluster
+/// secret.
 pub(super) fn encryption_pads(secrets: &Secrets, id: KeyId) -> Vec<OneTimePad> {
     let encryption_pads = secrets.sign(&[b"kinfold signing secret", &id.0]);
     secrets.raw_fingerprints().into_iter().zip(encryption_pads).collect()
@@ -31,7 +32,8 @@ impl<'a> Caller<'a> {
         self.access_control.mode == AuthMode::Enforce
     }
 
-    /// Returns the id of the caller's access key, or `None` if it did not authenticate with one.
+    /// Returns the id of the caller's access key, or `None` if the caller did not authenticate with
+    /// an access key.
     pub fn key_id(&self) -> Option<KeyId> {
         match self.principal {
             Principal::Key(id) => Some(id),
@@ -42,12 +44,12 @@ impl<'a> Caller<'a> {
     /// Decrypts an access key's signing secret. Returns `None` if the key does not exist or has no
     /// usable signing secret.
     pub fn signing_secret(&self, id: KeyId) -> Option<Secret> {
-        let sealed = self.catalog.as_ref()?.key(id)?.signing_secret.as_ref()?;
-        sealed.decrypt(&encryption_pads(&self.access_control.secrets.as_ref()?.get(), id))
+        let encrypted_secret = self.catalog.as_ref()?.key(id)?.signing_secret.as_ref()?;
+        encrypted_secret.decrypt(&encryption_pads(&self.access_control.secrets.as_ref()?.get(), id))
     }
 
-    /// Returns this caller authenticated as key `id`. The request signature must already have been
-    /// verified.
+    /// Returns a copy of this caller, authenticated with the access key `id`. The request signature
+    /// must already have been verified.
     pub fn with_verified_key(&self, id: KeyId, node: &Node) -> Caller<'a> {
         let catalog = self.catalog.clone();
         let principal = catalog
@@ -66,8 +68,8 @@ impl<'a> Caller<'a> {
 /// Re-encrypts signing secrets whenever the cluster secret is rotated. Runs until the node is
 /// dropped.
 pub async fn reencrypt_loop(node: Weak<Node>, secrets: SharedSecrets) {
-    // The local and cluster-wide secret fingerprints and the catalog from the last successful pass,
-    // used to skip unchanged passes.
+    // Inputs of the last successful re-encryption pass: secret fingerprints and the catalog. A pass
+    // with the same inputs is skipped.
     let mut last_processed = None;
     loop {
         tokio::time::sleep(REENCRYPT_POLL_INTERVAL).await;
@@ -86,19 +88,19 @@ pub async fn reencrypt_loop(node: Weak<Node>, secrets: SharedSecrets) {
             continue;
         }
         last_processed = inputs;
-        for (id, current) in catalog.keys() {
-            let sealed = current.signing_secret.as_ref();
-            let reencrypted = sealed.and_then(|sealed| {
-                sealed.reencrypted(&encryption_pads(&secrets, id), |fingerprint| {
+        for (id, current_key) in catalog.keys() {
+            let encrypted_secret = current_key.signing_secret.as_ref();
+            let reencrypted_secret = encrypted_secret.and_then(|encrypted_secret| {
+                encrypted_secret.reencrypted(&encryption_pads(&secrets, id), |fingerprint| {
                     fingerprints_in_use.contains(&fingerprint)
                 })
             });
-            if reencrypted.is_none() || reencrypted == current.signing_secret {
+            if reencrypted_secret.is_none() || reencrypted_secret == current_key.signing_secret {
                 continue;
             }
-            let key = AccessKey { signing_secret: reencrypted, ..current.clone() };
-            let (key, current) = (Box::new(key), Some(Box::new(current.clone())));
-            let change = CatalogChange::SetKey { id, key, base: current };
+            let key = AccessKey { signing_secret: reencrypted_secret, ..current_key.clone() };
+            let (key, current_key) = (Box::new(key), Some(Box::new(current_key.clone())));
+            let change = CatalogChange::SetKey { id, key, base: current_key };
             if let Err(error) = node.publish_catalog_change(change, PUBLISH_TIMEOUT_MS).await {
                 tracing::debug!(%id, %error, "failed to re-encrypt a signing secret; will retry");
                 last_processed = None;

@@ -31,13 +31,14 @@ use crate::{ApiRequest, ApiResult};
 /// No more items are added once the response reaches this size.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-/// Returns the keys listed in a request body, or `None` if it is empty or contains other records.
+/// Returns the item keys listed in a request body, or `None` if the body is empty or contains a
+/// record other than `ItemHash`.
 pub fn requested_keys(body: &[BackupRecord]) -> Option<Vec<&ItemKey>> {
-    let requested = body.iter().map(|record| match record {
+    let keys = body.iter().map(|record| match record {
         BackupRecord::ItemHash(key, _) => Some(key),
         _ => None,
     });
-    requested.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty())
+    keys.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty())
 }
 
 /// Reads the items with the given keys, which do not include a table id.
@@ -135,9 +136,9 @@ async fn read_strict(
     };
     let response = node.execute_strict_batch(keys.iter().map(to_request).collect()).await;
     let sibling_sets = keys.iter().zip(response).map(|(key, response)| match response {
-        StrictResponse::ScanPage(listed) => {
+        StrictResponse::ScanPage(scan_page) => {
             // If the item exists, it is the first result of the prefix scan.
-            let first = listed.items.into_iter().next();
+            let first = scan_page.items.into_iter().next();
             let exact_match = first.filter(|(found_key, _)| strip_table_id(found_key) == **key);
             Ok(exact_match.map(|(_, item)| conversions::to_sibling_set(&item)))
         }

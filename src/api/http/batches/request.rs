@@ -98,7 +98,8 @@ enum BatchEntry<'a> {
     Check(EntryFields<'a>),
 }
 
-/// The union of the fields of all request kinds. Their combination is validated after parsing.
+/// All fields that any kind of batch request can have. Fields that do not apply to the request's
+/// kind are rejected after parsing.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct EntryFields<'a> {
@@ -181,7 +182,8 @@ pub struct ValidatedEntry {
     pub node_request: NodeRequest,
 }
 
-/// The request to submit to the node. Its timeout is set at execution.
+/// A batch entry converted into the node's internal request type. The timeout is filled in just
+/// before execution.
 pub enum NodeRequest {
     Eventual(ItemRequest),
     /// A request to a strict table, with the client's precondition.
@@ -209,29 +211,31 @@ impl<'a> BatchBody<'a> {
         caller: &Caller<'_>,
         (retry_info, mode): (RetryInfo, BatchMode<'_>),
     ) -> Result<Vec<ValidatedEntry>, Problem> {
-        let mut seen: BTreeMap<ItemKey, usize> = BTreeMap::new();
-        let mut validated = Vec::with_capacity(self.requests.0.len());
+        let mut index_by_key: BTreeMap<ItemKey, usize> = BTreeMap::new();
+        let mut validated_entries = Vec::with_capacity(self.requests.0.len());
         for (index, text) in self.requests.0.iter().enumerate() {
             let entry = serde_json::from_str(text.get())
                 .map_err(Problem::bad_request)
                 .and_then(|request| validate_entry(node, caller, (retry_info, mode), request))
-                .and_then(|entry: ValidatedEntry| match seen.insert(entry.key.clone(), index) {
-                    None => Ok(entry),
-                    Some(earlier) => Err(Problem::bad_request(format_args!(
-                        "request {earlier} is about the same item; their order would be \
+                .and_then(|entry: ValidatedEntry| {
+                    match index_by_key.insert(entry.key.clone(), index) {
+                        None => Ok(entry),
+                        Some(earlier_index) => Err(Problem::bad_request(format_args!(
+                            "request {earlier_index} is about the same item; their order would be \
                          undefined: send one of them in another request"
-                    ))),
+                        ))),
+                    }
                 })
                 .map_err(|problem| {
                     self.prefer_access_error(caller, problem.for_batch_entry(index))
                 })?;
-            validated.push(entry);
+            validated_entries.push(entry);
         }
-        Ok(validated)
+        Ok(validated_entries)
     }
 
-    /// Returns an authorization error if any request in the batch has one, and otherwise `problem`.
-    /// Unauthorized clients thus learn nothing else.
+    /// Returns the first authorization error among the batch's requests, or `problem` if there is
+    /// none. This keeps unauthorized clients from learning anything through validation errors.
     fn prefer_access_error(&self, caller: &Caller<'_>, problem: Problem) -> Problem {
         if caller.is_auth_disabled() {
             return problem;
@@ -240,8 +244,8 @@ impl<'a> BatchBody<'a> {
             let request: BatchEntry<'_> = serde_json::from_str(text.get()).ok()?;
             let (kind, fields) = request.parts();
             let partition_key = fields.partition_key().ok()?;
-            let rejected = caller.authorize(kind.action(), fields.scope(&partition_key));
-            rejected.err().map(|rejected| rejected.for_batch_entry(index))
+            let auth_result = caller.authorize(kind.action(), fields.scope(&partition_key));
+            auth_result.err().map(|auth_result| auth_result.for_batch_entry(index))
         });
         access_error.unwrap_or(problem)
     }
@@ -351,8 +355,8 @@ impl BatchEntry<'_> {
                  header Idempotency-Key",
             ));
         }
-        // Each write is hashed with the shared idempotency key, and the hashes together identify
-        // the transaction.
+        // Copy the transaction's idempotency key to every request except gets. Each request is
+        // hashed with that key, and the hashes together identify the transaction.
         fields.idempotency_key = idempotency_key
             .filter(|_| !is_get)
             .map(|idempotency_key| idempotency_key.to_owned().into());
@@ -396,24 +400,27 @@ impl EntryFields<'_> {
 
     /// Rejects fields that do not apply to this kind of request.
     fn reject_inapplicable_fields(&self, kind: EntryKind) -> Result<(), Problem> {
-        let writes = kind != EntryKind::Get;
+        let is_write = kind != EntryKind::Get;
         let takes_context = matches!(kind, EntryKind::Put | EntryKind::Delete | EntryKind::Check);
-        let given = [
+        let field_presence = [
             ("value", self.value.is_some(), kind == EntryKind::Put),
             ("value_base64", self.value_base64.is_some(), kind == EntryKind::Put),
             ("content_type", self.content_type.is_some(), kind == EntryKind::Put),
             ("context", self.context.is_some(), takes_context),
-            ("if_match", self.if_match.is_some(), writes),
-            ("if_none_match", self.if_none_match.is_some(), writes),
+            ("if_match", self.if_match.is_some(), is_write),
+            ("if_none_match", self.if_none_match.is_some(), is_write),
             ("body", self.body.is_some(), kind == EntryKind::Operation),
-            ("idempotency_key", self.idempotency_key.is_some(), writes),
+            ("idempotency_key", self.idempotency_key.is_some(), is_write),
             (
                 "expires",
                 self.expires.is_some(),
                 matches!(kind, EntryKind::Put | EntryKind::Operation),
             ),
         ];
-        match given.iter().find(|(_, given, is_allowed)| *given && !is_allowed) {
+        match field_presence
+            .iter()
+            .find(|(_, field_presence, is_allowed)| *field_presence && !is_allowed)
+        {
             None => Ok(()),
             Some((name, ..)) => Err(Problem::bad_request(format_args!(
                 "{name} cannot be combined with {}",
@@ -485,8 +492,8 @@ impl EntryFields<'_> {
         Ok(operation)
     }
 
-    /// Builds the item operation and its idempotency record. Both match those of the equivalent
-    /// single request, so a write can be retried in either form.
+    /// Builds the item operation and its idempotency record exactly as for a standalone request, so
+    /// that a write can be retried inside or outside a batch.
     fn item_operation(
         &self,
         kind: EntryKind,
@@ -497,8 +504,8 @@ impl EntryFields<'_> {
         let context =
             text(&self.context).map(|context| context_token::parse(key, context)).transpose()?;
         let idempotency = |request: &[&[u8]]| {
-            let given = text(&self.idempotency_key);
-            given.map(|idempotency| {
+            let idempotency_key = text(&self.idempotency_key);
+            idempotency_key.map(|idempotency| {
                 idempotency::record_from_key(
                     idempotency.as_bytes(),
                     key,

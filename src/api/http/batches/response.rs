@@ -63,9 +63,9 @@ impl<'a> EntryResponse<'a> {
                 body: EntryBody::Item(Box::new(item)),
             };
         }
-        let converted =
+        let item_result =
             strict::to_batch_item(&entry.key, entry.kind.has_value(), precondition, result);
-        match converted {
+        match item_result {
             Ok(item) => EntryResponse {
                 has_failed: false,
                 may_have_written: !entry.kind.is_read_only(),
@@ -111,7 +111,8 @@ impl<'a> EntryResponse<'a> {
             Response::Rejected(rejection) => {
                 return Self::from_rejection(entry, rejection, timed_out);
             }
-            // Batch requests cannot use `explain`, so just unwrap the result.
+            // Discard the explanation and use the inner response: batch requests cannot ask for
+            // `explain`.
             Response::Explained(explained) => {
                 return Self::from_eventual(entry, &explained.response, timed_out);
             }

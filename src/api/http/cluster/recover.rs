@@ -9,7 +9,7 @@ use crate::access::{RequiredPermission, audit};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use crate::problem::Problem;
 use crate::query::Query;
-use crate::{ApiRequest, ApiResult, json as json_response};
+use crate::{ApiRequest, ApiResult, json_response};
 
 impl Endpoint {
     /// Removes permanently lost nodes, even if they formed a majority.
@@ -66,21 +66,21 @@ impl Endpoint {
 /// Handles `POST /v1/cluster/recover?lost=a,b`.
 async fn recover(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["lost"])?;
-    let lost = query.get("lost").unwrap_or_default().split(',');
-    let lost: Vec<&str> = lost.map(str::trim).filter(|name| !name.is_empty()).collect();
-    if lost.is_empty() {
+    let lost_nodes = query.get("lost").unwrap_or_default().split(',');
+    let lost_nodes: Vec<&str> = lost_nodes.map(str::trim).filter(|name| !name.is_empty()).collect();
+    if lost_nodes.is_empty() {
         return Err(Problem::bad_request(format_args!(
             "lost is missing: list the nodes that are permanently lost, like ?lost=a,b"
         )));
     }
-    let recovered = node.recover(&lost).await?;
-    let names: Vec<Value> = recovered.lost_nodes.iter().map(|name| json!(**name)).collect();
-    let change = format!("members: {} are declared lost", recovered.lost_nodes.join(", "));
+    let recovery = node.recover(&lost_nodes).await?;
+    let names: Vec<Value> = recovery.lost_nodes.iter().map(|name| json!(**name)).collect();
+    let change = format!("members: {} are declared lost", recovery.lost_nodes.join(", "));
     audit::record_change(request, node.name(), &change);
     let document = json!({
         "lost": names,
-        "partitions": recovered.partitions,
-        "says": super::strict::recovery_summary(&recovered.partitions),
+        "partitions": recovery.partitions,
+        "says": super::strict::recovery_summary(&recovery.partitions),
     });
     Ok(json_response(StatusCode::OK, &document))
 }

@@ -35,13 +35,14 @@ pub fn status_to_json(view: &StrictTablesStatus) -> Value {
 /// Returns one operator-facing warning per problem.
 fn warnings(view: &StrictTablesStatus) -> Vec<String> {
     let mut warnings = Vec::new();
-    if let Some(reason) = &view.not_ready {
+    if let Some(reason) = &view.not_ready_reason {
         warnings.push(format!("strict tables cannot be used yet: {reason}"));
     }
-    let unusable = &view.unavailable;
-    if !unusable.partitions.is_empty() {
-        let lost = "without their previous replicas";
-        let down: Vec<&str> = unusable.down_nodes.iter().map(|node| &**node).collect();
+    let unavailable_partitions = &view.unavailable;
+    if !unavailable_partitions.partitions.is_empty() {
+        let data_loss_label = "without their previous replicas";
+        let down: Vec<&str> =
+            unavailable_partitions.down_nodes.iter().map(|node| &**node).collect();
         let hint = if down.is_empty() {
             String::new()
         } else {
@@ -52,12 +53,14 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
         };
         warnings.push(format!(
             "strict tables: {} cannot be written or read{}{hint}",
-            format_partitions(&unusable.partitions),
-            describe_nodes(unusable, lost)
+            format_partitions(&unavailable_partitions.partitions),
+            describe_nodes(unavailable_partitions, data_loss_label)
         ));
     }
     let mut under_replicated = view.under_replicated.clone();
-    under_replicated.partitions.retain(|partition| !unusable.partitions.contains(partition));
+    under_replicated
+        .partitions
+        .retain(|partition| !unavailable_partitions.partitions.contains(partition));
     if !under_replicated.partitions.is_empty() {
         warnings.push(format!(
             "strict tables: {} {} fewer replicas than configured{}",
@@ -69,8 +72,9 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
     warnings
 }
 
-/// Formats the down and empty nodes as a warning's suffix, starting with a colon.
-fn describe_nodes(degraded: &DegradedPartitions, empty: &str) -> String {
+/// Describes the nodes that are down or have no data, as a suffix for a warning. For example: `: a
+/// and b are missing`.
+fn describe_nodes(degraded: &DegradedPartitions, no_data_label: &str) -> String {
     let describe = |nodes: &BTreeSet<Arc<str>>, state: &str| {
         let names: Vec<&str> = nodes.iter().map(|node| &**node).collect();
         let (last, first) = names.split_last()?;
@@ -82,18 +86,18 @@ fn describe_nodes(degraded: &DegradedPartitions, empty: &str) -> String {
     };
     let down = describe(&degraded.down_nodes, "missing");
     let clauses: Vec<String> =
-        down.into_iter().chain(describe(&degraded.nodes_without_data, empty)).collect();
+        down.into_iter().chain(describe(&degraded.nodes_without_data, no_data_label)).collect();
     if clauses.is_empty() { String::new() } else { format!(": {}", clauses.join(", ")) }
 }
 
 /// Describes which partitions may have lost writes in a forced reconfiguration.
-pub fn recovery_summary(reconfigured: &[u32]) -> String {
-    if reconfigured.is_empty() {
+pub fn recovery_summary(reconfigured_partitions: &[u32]) -> String {
+    if reconfigured_partitions.is_empty() {
         "strict tables had not lost a majority; no writes are missing".to_owned()
     } else {
         format!(
             "strict tables are available again; their last writes may be missing in {}",
-            format_partitions(reconfigured)
+            format_partitions(reconfigured_partitions)
         )
     }
 }
@@ -101,17 +105,17 @@ pub fn recovery_summary(reconfigured: &[u32]) -> String {
 /// Formats sorted partition ids as ranges, such as `partitions 0-3, 7`.
 fn format_partitions(ids: &[u32]) -> String {
     let ranges: Vec<&[u32]> = ids.chunk_by(|id, next| id + 1 == *next).collect();
-    let listed = ranges.iter().take(MAX_LISTED_RANGES).map(|range| match range {
+    let listed_ranges = ranges.iter().take(MAX_LISTED_RANGES).map(|range| match range {
         [id] => id.to_string(),
         [first, .., last] => format!("{first}-{last}"),
         [] => String::new(),
     });
-    let listed: Vec<String> = listed.collect();
-    let more: usize = ranges.iter().skip(MAX_LISTED_RANGES).map(|range| range.len()).sum();
+    let listed_ranges: Vec<String> = listed_ranges.collect();
+    let omitted_count: usize = ranges.iter().skip(MAX_LISTED_RANGES).map(|range| range.len()).sum();
     let noun = if ids.len() == 1 { "partition" } else { "partitions" };
-    match more {
-        0 => format!("{noun} {}", listed.join(", ")),
-        more => format!("{noun} {} and {more} more", listed.join(", ")),
+    match omitted_count {
+        0 => format!("{noun} {}", listed_ranges.join(", ")),
+        omitted_count => format!("{noun} {} and {omitted_count} more", listed_ranges.join(", ")),
     }
 }
 
@@ -133,7 +137,7 @@ mod tests {
         let healthy = StrictTablesStatus::default();
         assert_eq!(warnings(&healthy), Vec::<String>::new());
         let mut view = StrictTablesStatus {
-            not_ready: None,
+            not_ready_reason: None,
             unavailable: degraded(&[0, 1, 2, 7], &["a", "b"], &[]),
             under_replicated: degraded(&[0, 1, 2, 7, 9], &["a", "b"], &["c"]),
         };

@@ -1,8 +1,8 @@
-//! Writes to editable data types such as text and lists: a PUT of a modified copy, or an operation
-//! with a causal context.
+//! Writes to editable data types such as text and lists: a PUT of the client's modified copy, or an
+//! operation with a causal context.
 //!
-//! Guarantees: a 204 response carries the complete context of the client's own copy. A response
-//! with a view carries that view's context.
+//! Guarantees: a 204 response carries the complete causal context of the client's own copy. A
+//! response with the rendered value carries that value's causal context.
 
 use std::sync::Arc;
 
@@ -44,8 +44,8 @@ pub fn build_put(
     }
 }
 
-/// Builds the item operation for a POST. Without a causal context, it applies to the item's current
-/// state.
+/// Builds the item operation for a POST. Without a causal context, the operation applies to the
+/// item's current state.
 pub fn build_operation(
     table: &Table,
     operation: Bytes,
@@ -63,8 +63,9 @@ pub fn build_operation(
     }
 }
 
-/// Encodes the complete causal context of the client's copy. A plain write's token may omit dots,
-/// which would make the next edit insert their characters again.
+/// Encodes the complete causal context of the client's edited document. The shorter token used for
+/// plain writes may omit dots, and the next edit would then reinsert the characters written under
+/// those dots.
 pub fn context_token_after_edit(key: &ItemKey, context: &Context) -> Result<String, Problem> {
     if context.is_empty() {
         let detail = "an earlier attempt stored this edit, and the item has changed since; do not retry: \
@@ -99,8 +100,8 @@ pub(super) fn edit_response(
         )?,
     };
     if let Some(preference) = preference {
-        let applied = HeaderValue::from_static(preference);
-        (response.headers_mut()).insert(headers::PREFERENCE_APPLIED, applied);
+        let preference_value = HeaderValue::from_static(preference);
+        (response.headers_mut()).insert(headers::PREFERENCE_APPLIED, preference_value);
     }
     Ok(response)
 }

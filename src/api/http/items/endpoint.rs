@@ -9,7 +9,8 @@ impl Endpoint {
         methods: "GET, HEAD, PUT, DELETE, POST",
         category: EndpointCategory::Items,
         permission: RequiredPermission::Item,
-        // Used only for unsupported methods; other item requests are labelled by method.
+        // This metric label is used only for unsupported HTTP methods; other item requests are
+        // labelled by method.
         metric_label: "unknown",
         handler: Handler::Item,
         paths: &[

@@ -12,12 +12,12 @@ use crate::problem::{ErrorCode, Problem};
 pub fn reject_preconditions(
     header_flags: HeaderFlags,
     request_headers: &HeaderMap,
-    unsupported: &[HeaderName],
+    unsupported_headers: &[HeaderName],
 ) -> Result<(), Problem> {
     if !header_flags.has(HeaderFlags::PRECONDITION) {
         return Ok(());
     }
-    match unsupported.iter().find(|name| request_headers.contains_key(*name)) {
+    match unsupported_headers.iter().find(|name| request_headers.contains_key(*name)) {
         None => Ok(()),
         Some(name) => Err(Problem::bad_request(format_args!(
             "{name} is not supported in eventual tables, where every replica accepts every \

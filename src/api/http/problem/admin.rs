@@ -31,7 +31,7 @@ impl From<AdminError> for Problem {
             AdminError::Catalog(C::TooManyKeys) => ErrorCode::TooManyAccessKeys,
             AdminError::QuorumUnmet { may_be_applied: true, .. } => ErrorCode::WriteOutcomeUnknown,
             AdminError::QuorumUnmet { .. } => ErrorCode::QuorumUnmet,
-            AdminError::TableName(rejected) if rejected.may_be_applied() => {
+            AdminError::TableName(name_error) if name_error.may_be_applied() => {
                 ErrorCode::WriteOutcomeUnknown
             }
             AdminError::TableName(
@@ -58,7 +58,7 @@ impl From<AdminError> for Problem {
                 problem.with_field("tables", json!(tables))
             }
             AdminError::QuorumUnmet { may_be_applied: true, .. } => problem.with_unknown_outcome(),
-            AdminError::TableName(rejected) if rejected.may_be_applied() => {
+            AdminError::TableName(name_error) if name_error.may_be_applied() => {
                 problem.with_unknown_outcome()
             }
             _ => problem,

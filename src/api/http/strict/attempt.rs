@@ -16,11 +16,13 @@ use crate::problem::Problem;
 use crate::query::parse_u64;
 use crate::{ApiRequest, expires, headers, path};
 
-/// How far `Kinfold-Sent` may be ahead of the cluster's time, to allow for a client that took its
-/// time from a skewed node. Raft groups retain deduplication entries correspondingly longer.
+/// How far the `Kinfold-Sent` timestamp may be ahead of cluster time, in microseconds, to tolerate
+/// a client that took its time from a node with a skewed clock. Raft groups keep the deduplication
+/// record of such a request longer by the same offset.
 const MAX_CLOCK_AHEAD_US: u64 = 3_600_000_000;
 
-/// A request's attempt number and first send time. In a batch, they apply to all writes.
+/// A request's attempt number and the send time of its first attempt. In a batch, both values apply
+/// to every write.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryInfo {
     attempt_number: Option<u64>,
@@ -46,11 +48,11 @@ impl RetryInfo {
         Ok(RetryInfo { attempt_number, first_sent_us })
     }
 
-    /// Builds a write's deduplication identity from its idempotency `key`, or returns `None` if it
-    /// has none. `fingerprint_parts` must be identical on every retry.
+    /// Builds the request id and fingerprint that deduplicate a write, or returns `None` if the
+    /// idempotency `key` is absent. `fingerprint_parts` must be identical on every retry.
     pub fn attempt(
         self,
-        item: &ItemKey,
+        item_key: &ItemKey,
         key: Option<&[u8]>,
         fingerprint_parts: &[&[u8]],
     ) -> Result<Option<RequestAttempt>, Problem> {
@@ -64,14 +66,15 @@ impl RetryInfo {
             };
         };
         let [digest, ..] = hash(fingerprint_parts);
-        let id_hash = hash(&[item.as_bytes(), key]);
+        let id_hash = hash(&[item_key.as_bytes(), key]);
         let mut id_bytes = [0; 16];
         id_bytes[..8].copy_from_slice(&id_hash[0].to_be_bytes());
         id_bytes[8..].copy_from_slice(&id_hash[1].to_be_bytes());
         Ok(Some(RequestAttempt {
             request_id: StrictRequestId(id_bytes),
             digest,
-            // Zero means that the client sent no `Kinfold-Sent`; the Raft group handles that case.
+            // Use 0 if the client sent no `Kinfold-Sent` header, which tells the Raft group that
+            // the send time is unknown.
             sent_us: self.first_sent_us.unwrap_or_default(),
             is_first: self.attempt_number == Some(1),
         }))
@@ -122,10 +125,10 @@ fn parse_header<T>(
 /// Parses an HTTP date, an RFC 3339 timestamp or a Unix time into microseconds since the epoch. A
 /// number's unit (seconds, milliseconds or microseconds) is inferred from its magnitude.
 fn parse_timestamp(text: &str) -> Option<u64> {
-    /// Unix times below this are seconds. It is far in the future as seconds, and long past as
-    /// milliseconds.
+    /// Unix timestamps below this value are interpreted as seconds. As seconds, the value is in the
+    /// year 5138; as milliseconds, in 1973.
     const MAX_EPOCH_SECONDS: u64 = 100_000_000_000;
-    /// Unix times at or above this are microseconds.
+    /// Unix timestamps at or above this value are interpreted as microseconds.
     const MAX_EPOCH_MILLIS: u64 = 1_000 * MAX_EPOCH_SECONDS;
     if let Some(number) = parse_u64(text) {
         return Some(match number {

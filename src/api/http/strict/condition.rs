@@ -18,7 +18,8 @@ use crate::problem::{ErrorCode, Problem};
 use crate::{ApiRequest, context_token, path};
 pub use kinfold_protocol::strict_tables::conversions::version_to_context;
 
-/// Converts a read's context to the condition that the item is unchanged since that read.
+/// Converts the context token from an earlier read into the condition that the item is unchanged
+/// since that read.
 fn condition_from_context(read_context: &Context) -> Result<Condition, Problem> {
     let version = conversions::version_from_context(read_context);
     if version_to_context(version) != *read_context {
@@ -37,13 +38,16 @@ fn condition_from_context(read_context: &Context) -> Result<Condition, Problem> 
 /// Returns the conjunction of two conditions.
 fn intersect(first: Condition, other: Condition) -> Condition {
     match (first, other) {
-        (Condition::None, only) | (only, Condition::None) => only,
+        (Condition::None, condition) | (condition, Condition::None) => condition,
         (Condition::Absent, Condition::Absent) => Condition::Absent,
-        // The conditions contradict each other, and an empty version list never matches.
+        // The conditions contradict each other, so return an empty list of allowed item versions,
+        // which never matches.
         (Condition::Absent, _) | (_, Condition::Absent) => Condition::VersionIn(Vec::new()),
-        (Condition::Exists, stricter) | (stricter, Condition::Exists) => stricter,
-        (Condition::VersionIn(mut versions), Condition::VersionIn(others)) => {
-            versions.retain(|version| others.contains(version));
+        (Condition::Exists, stricter_condition) | (stricter_condition, Condition::Exists) => {
+            stricter_condition
+        }
+        (Condition::VersionIn(mut versions), Condition::VersionIn(other_versions)) => {
+            versions.retain(|version| other_versions.contains(version));
             Condition::VersionIn(versions)
         }
     }
@@ -63,7 +67,8 @@ impl Default for Precondition {
     }
 }
 
-/// A request's context and unparsed conditional headers. A list is empty if its header is absent.
+/// A request's causal context and unparsed `If-Match` and `If-None-Match` values. A header's list
+/// is empty if the request lacks that header.
 #[derive(Default)]
 pub struct RawPreconditions<'a> {
     pub read_context: Option<Context>,
@@ -246,9 +251,9 @@ impl<'a> EtagToken<'a> {
             Some(rest) if rest.starts_with(b"\"") => (true, rest),
             _ => (false, text),
         };
-        let closing = quoted.iter().skip(1).position(|byte| *byte == b'"');
-        if let (b'"', Some(closing)) = (quoted[0], closing) {
-            let (etag, rest) = quoted.split_at(closing + 2);
+        let closing_quote_index = quoted.iter().skip(1).position(|byte| *byte == b'"');
+        if let (b'"', Some(closing_quote_index)) = (quoted[0], closing_quote_index) {
+            let (etag, rest) = quoted.split_at(closing_quote_index + 2);
             let etag = if is_weak { EtagToken::Weak } else { EtagToken::Strong(etag) };
             return Some((etag, rest));
         }

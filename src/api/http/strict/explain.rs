@@ -16,7 +16,7 @@ use crate::explain::{NodeNames, value_as_json};
 use crate::items::{ItemTarget, not_found};
 use crate::problem::Problem;
 use crate::siblings::{format_expiry, rfc3339};
-use crate::{Body, context_token, json as json_response};
+use crate::{Body, context_token, json_response};
 
 /// Builds the JSON response for an explained read.
 pub fn explanation_response(
@@ -29,7 +29,7 @@ pub fn explanation_response(
     let leader = service.strict_leader(partition).map(|node| names.name_of(node));
     let (replica_count, _) = service.strict_replica_counts();
     let ring = service.ring_view(&target.table.name, &target.partition_key);
-    let nodes = ring.into_iter().flat_map(|ring| ring.preference);
+    let nodes = ring.into_iter().flat_map(|ring| ring.preference_list);
     let nodes = nodes.take(replica_count as usize).map(|replica| replica.node.to_string());
     let nodes: Vec<String> = nodes.collect();
     let (item, problem) = match result {
@@ -74,7 +74,7 @@ pub fn explanation_response(
     json_response(StatusCode::OK, &document)
 }
 
-/// Lists the item's replicas, with the item version for the one that served the read.
+/// Lists the item's replicas as JSON. Only the replica that served the read shows the item version.
 fn replicas_to_json(nodes: &[String], responder: Option<&str>, item: Option<&Item>) -> Vec<Value> {
     let version_label = item.map(|item| format!("version {}", item.version.0));
     let replica = |node: &String| {

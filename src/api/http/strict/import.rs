@@ -60,8 +60,8 @@ pub async fn restore(
     Ok(())
 }
 
-/// Builds the request that restores `set` as a strict item. Items from eventual tables have no
-/// version to preserve.
+/// Builds the request that restores the sibling set `set` as an item of a strict table. The item
+/// version can be preserved only if the item came from a strict table.
 async fn restore_request(
     node: &Node,
     table: &Table,
@@ -82,8 +82,8 @@ async fn restore_request(
     })
 }
 
-/// Renders the client-facing value of a data type's item, because backups contain only its internal
-/// state.
+/// Renders the client-facing value of an item with the table's data type module, because backups
+/// contain only the item's internal state.
 async fn with_rendered_view(
     node: &Node,
     table: &Table,

@@ -187,23 +187,23 @@ async fn long_poll(
     let stopwatch = Stopwatch::start();
     let partition = node.partition(&target.table.name, &target.partition_key);
     let watch = node.watch(partition, &target.key);
-    let mut unchanged = None;
+    let mut not_modified_response = None;
     loop {
         let change = watch.next_change();
         let result = submit(node, target, RequestKind::Get, None, timeout_ms).await;
         let is_rejected = matches!(result, NodeResponse::Rejected(_));
         let response = response::for_read(target, request, if_match, result);
-        if let (true, Some(unchanged)) = (is_rejected, unchanged.take()) {
+        if let (true, Some(not_modified_response)) = (is_rejected, not_modified_response.take()) {
             // The reread failed, so return the previous 304. The client will poll again, possibly
             // on another node.
-            return Ok(unchanged);
+            return Ok(not_modified_response);
         }
         let response = response?;
         let remaining_ms = wait_ms.saturating_sub(stopwatch.elapsed_ms());
         if response.status() != StatusCode::NOT_MODIFIED || remaining_ms == 0 {
             return Ok(response);
         }
-        unchanged = Some(response);
+        not_modified_response = Some(response);
         let max_wait = watch.poll_interval.min(Duration::from_millis(remaining_ms));
         permit.suspend();
         // Reread the item after either a change notification or a timeout.
@@ -267,7 +267,7 @@ async fn apply_operation(
     let operation = json_body::strip_operation_bom(&operation).map_or(operation, Bytes::from);
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(operation.len()))?;
-    let write = options.operate(&target.table, &target.key, operation)?;
+    let write = options.apply_operation(&target.table, &target.key, operation)?;
     let result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
     response::for_write(target, request, &write.precondition, None, result)
 }

@@ -27,7 +27,7 @@ use crate::{ApiRequest, ApiResult, Body, accept, context_token};
 
 impl From<Rejection> for Problem {
     fn from(rejection: Rejection) -> Self {
-        let (code, may_be_done) = match &rejection {
+        let (code, may_be_applied) = match &rejection {
             Rejection::QuorumUnmet { may_have_applied: true } => {
                 (ErrorCode::WriteOutcomeUnknown, true)
             }
@@ -45,7 +45,7 @@ impl From<Rejection> for Problem {
             Rejection::TableDropped => (ErrorCode::NoSuchTable, false),
         };
         let problem = Problem::new(code, &rejection);
-        if may_be_done { problem.with_unknown_outcome() } else { problem }
+        if may_be_applied { problem.with_unknown_outcome() } else { problem }
     }
 }
 
@@ -58,7 +58,7 @@ fn set_version_headers(
 ) {
     response_headers.reserve(headers::TYPICAL_HEADER_COUNT);
     let etag = EntityTag::for_version(&target.key, version);
-    headers::etag(response_headers, etag.to_header_value());
+    headers::set_etag(response_headers, etag.to_header_value());
     response_headers.insert(headers::VERSION, HeaderValue::from(version.0));
     let read_context = version_to_context(exists.then_some(version));
     let token = context_token::header_for_read(&target.key, &read_context);
@@ -85,10 +85,13 @@ pub fn for_read(
     if let Some(if_match) = if_match
         && !if_match.matches(item.version)
     {
-        let current = Some(item.version);
-        let problem =
-            precondition_error(current, "If-Match does not match it", if_match.has_weak_etag);
-        return Err(with_current_version(target, current, problem));
+        let current_version = Some(item.version);
+        let problem = precondition_error(
+            current_version,
+            "If-Match does not match it",
+            if_match.has_weak_etag,
+        );
+        return Err(with_current_version(target, current_version, problem));
     }
     if accept::is_excluded(request_headers, &item.content_type) {
         return Err(Problem::new(
@@ -124,8 +127,8 @@ pub fn for_write(
     returned_value: Option<(Bytes, Arc<str>)>,
     result: NodeResponse,
 ) -> ApiResult {
-    let (outcome, current) = match result {
-        NodeResponse::Written { outcome, returned_item: current } => (outcome, current),
+    let (outcome, current_item) = match result {
+        NodeResponse::Written { outcome, returned_item: current_item } => (outcome, current_item),
         NodeResponse::Rejected(rejection) => return Err(rejection.into()),
         other => unreachable!("unexpected response to a write: {other:?}"),
     };
@@ -133,15 +136,15 @@ pub fn for_write(
     match outcome {
         WriteOutcome::Done { version } => {
             let preference_applied = returned_value.is_some();
-            // An operation returns the resulting value if the client may read it.
-            let resulting_item = current.filter(|_| target.may_read(request));
+            // Include the item that an operation produced only if the client has read permission.
+            let resulting_item = current_item.filter(|_| target.may_read(request));
             let returned_value =
                 returned_value.or(resulting_item.map(|item| (item.value, item.content_type)));
             let mut response = write_success(target, version, exists, returned_value);
             if preference_applied {
-                let applied = HeaderValue::from_static("return=representation");
+                let preference_value = HeaderValue::from_static("return=representation");
                 let response_headers = response.headers_mut();
-                response_headers.insert(headers::PREFERENCE_APPLIED, applied);
+                response_headers.insert(headers::PREFERENCE_APPLIED, preference_value);
             }
             Ok(response)
         }
@@ -159,7 +162,7 @@ pub fn for_write(
         WriteOutcome::ConditionFailed { version } => {
             let problem =
                 with_current_version(target, version, precondition_failed(version, precondition));
-            match current.filter(|_| should_return_item(target, request)) {
+            match current_item.filter(|_| should_return_item(target, request)) {
                 Some(item) => Ok(error_with_item(target, request, problem, &item)),
                 None => Err(problem),
             }
@@ -222,7 +225,7 @@ pub fn to_batch_item<'a>(
         let token = context_token::encode_for_read(key, &version_to_context(None));
         not_found().with_field("context", token.into())
     };
-    let (outcome, current) = match result {
+    let (outcome, current_item) = match result {
         NodeResponse::Item(Some(item)) => {
             let token =
                 context_token::encode_for_read(key, &version_to_context(Some(item.version)));
@@ -232,7 +235,7 @@ pub fn to_batch_item<'a>(
         }
         NodeResponse::Item(None) => return Err(missing_item()),
         NodeResponse::Rejected(rejection) => return Err(rejection.clone().into()),
-        NodeResponse::Written { outcome, returned_item: current } => (outcome, current),
+        NodeResponse::Written { outcome, returned_item: current_item } => (outcome, current_item),
         other => unreachable!("unexpected response to a batch request: {other:?}"),
     };
     let write_success = |version: Version, returned_value: Option<(&'a Bytes, &'a str)>| {
@@ -242,7 +245,7 @@ pub fn to_batch_item<'a>(
     };
     match outcome {
         WriteOutcome::Done { version } => {
-            let resulting_item = current.as_ref();
+            let resulting_item = current_item.as_ref();
             write_success(*version, resulting_item.map(|item| (&item.value, &*item.content_type)))
         }
         WriteOutcome::OperationApplied { version, value, content_type } => {
@@ -269,12 +272,12 @@ pub fn to_batch_item<'a>(
 /// Adds the item's current context, ETag and version headers to a 412 error.
 fn with_current_version(
     target: &ItemTarget<'_>,
-    current: Option<Version>,
+    current_version: Option<Version>,
     problem: Problem,
 ) -> Problem {
-    let token = context_token::header_for_read(&target.key, &version_to_context(current));
+    let token = context_token::header_for_read(&target.key, &version_to_context(current_version));
     let problem = problem.with_header(headers::CONTEXT, token);
-    match current {
+    match current_version {
         None => problem,
         Some(version) => problem
             .with_header(ETAG, EntityTag::for_version(&target.key, version).to_header_value())
@@ -283,16 +286,20 @@ fn with_current_version(
 }
 
 /// Builds the 412 error for a write whose precondition failed.
-fn precondition_failed(current: Option<Version>, precondition: &Precondition) -> Problem {
+fn precondition_failed(current_version: Option<Version>, precondition: &Precondition) -> Problem {
     let reason = match precondition.condition {
         Condition::Absent => "the request requires that it does not exist",
         _ => "the request expects a different version",
     };
-    precondition_error(current, reason, precondition.has_weak_etag)
+    precondition_error(current_version, reason, precondition.has_weak_etag)
 }
 
-fn precondition_error(current: Option<Version>, reason: &str, has_weak_etag: bool) -> Problem {
-    let state_text = match current {
+fn precondition_error(
+    current_version: Option<Version>,
+    reason: &str,
+    has_weak_etag: bool,
+) -> Problem {
+    let state_text = match current_version {
         Some(Version(version)) => format!("there is an item of version {version}, and {reason}"),
         None => "there is no such item".to_owned(),
     };

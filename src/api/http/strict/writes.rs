@@ -1,7 +1,7 @@
-//! Builds writes to strict items, for both single requests and batches.
+//! Builds writes to items of strict tables, for both single requests and batches.
 //!
-//! Guarantees: a write has the same request id and fingerprint in both forms, so it can be retried
-//! in either.
+//! Guarantees: a write has the same request id and fingerprint whether it is sent alone or in a
+//! batch, so it can be retried either way.
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ impl<'a> WriteOptions<'a> {
     pub fn from_request(
         node: &Node,
         request: &ApiRequest<'a>,
-        item: &ItemKey,
+        item_key: &ItemKey,
         expires: Option<(&'a str, u64)>,
     ) -> Result<Self, Problem> {
         Ok(WriteOptions {
@@ -48,7 +48,10 @@ impl<'a> WriteOptions<'a> {
                 request.header_flags,
                 &request.parts.headers,
             )?,
-            precondition: Precondition::new(&RawPreconditions::from_request(request, item)?, item)?,
+            precondition: Precondition::new(
+                &RawPreconditions::from_request(request, item_key)?,
+                item_key,
+            )?,
             expires,
         })
     }
@@ -57,11 +60,11 @@ impl<'a> WriteOptions<'a> {
     pub fn put(
         self,
         table: &Table,
-        item: &ItemKey,
+        item_key: &ItemKey,
         value: Bytes,
         content_type: Arc<str>,
     ) -> Result<StrictWrite, Problem> {
-        let attempt = self.attempt(item, &[b"PUT", content_type.as_bytes(), &value])?;
+        let attempt = self.attempt(item_key, &[b"PUT", content_type.as_bytes(), &value])?;
         let kind = RequestKind::Put {
             value,
             content_type,
@@ -72,13 +75,13 @@ impl<'a> WriteOptions<'a> {
     }
 
     /// Builds a data type operation.
-    pub fn operate(
+    pub fn apply_operation(
         self,
         table: &Table,
-        item: &ItemKey,
+        item_key: &ItemKey,
         operation: Bytes,
     ) -> Result<StrictWrite, Problem> {
-        let attempt = self.attempt(item, &[b"POST", &operation])?;
+        let attempt = self.attempt(item_key, &[b"POST", &operation])?;
         let expiry = match self.expiry(table) {
             ExpiryPolicy::Never if self.expires.is_none() => ExpiryPolicy::Unchanged,
             expiry => expiry,
@@ -92,15 +95,15 @@ impl<'a> WriteOptions<'a> {
     }
 
     /// Builds a delete.
-    pub fn delete(self, item: &ItemKey) -> Result<StrictWrite, Problem> {
-        let attempt = self.attempt(item, &[b"DELETE"])?;
+    pub fn delete(self, item_key: &ItemKey) -> Result<StrictWrite, Problem> {
+        let attempt = self.attempt(item_key, &[b"DELETE"])?;
         let condition = self.precondition.condition.clone();
         Ok(self.into_write(RequestKind::Delete { condition }, attempt))
     }
 
     /// Builds a transaction's condition check, which does not modify the item.
-    pub fn check(self, item: &ItemKey) -> Result<StrictWrite, Problem> {
-        let attempt = self.attempt(item, &[b"CHECK"])?;
+    pub fn check(self, item_key: &ItemKey) -> Result<StrictWrite, Problem> {
+        let attempt = self.attempt(item_key, &[b"CHECK"])?;
         let condition = self.precondition.condition.clone();
         Ok(self.into_write(RequestKind::Check { condition }, attempt))
     }
@@ -111,25 +114,30 @@ impl<'a> WriteOptions<'a> {
 
     fn attempt(
         &self,
-        item: &ItemKey,
+        item_key: &ItemKey,
         fingerprint_parts: &[&[u8]],
     ) -> Result<Option<RequestAttempt>, Problem> {
         let precondition = self.precondition.to_bytes();
         let expires = self.expires.map(|(text, _)| text.as_bytes());
         let fingerprint_parts =
             fingerprint_parts.iter().copied().chain([&precondition[..]]).chain(expires);
-        self.retry_info.attempt(item, self.idempotency_key, &fingerprint_parts.collect::<Vec<_>>())
+        self.retry_info.attempt(
+            item_key,
+            self.idempotency_key,
+            &fingerprint_parts.collect::<Vec<_>>(),
+        )
     }
 
     /// Returns the written item's expiry, defaulting to the table's TTL.
     fn expiry(&self, table: &Table) -> ExpiryPolicy {
-        let after = |ttl_ms: u64| ExpiryPolicy::After(ttl_ms.saturating_mul(1_000));
+        let relative_expiry = |ttl_ms: u64| ExpiryPolicy::After(ttl_ms.saturating_mul(1_000));
         match self.expires {
-            None => table.definition.expire_after.map_or(ExpiryPolicy::Never, after),
+            None => table.definition.expire_after.map_or(ExpiryPolicy::Never, relative_expiry),
             Some((_, NEVER_EXPIRES_US)) => ExpiryPolicy::Never,
-            // Keep a duration relative, so that the leader counts it from the time of the write.
+            // Pass a duration such as `30d` on as a relative TTL, so that the Raft leader counts it
+            // from the time of the write.
             Some((text, expires_at_us)) => {
-                parse_duration_ms(text).map_or(ExpiryPolicy::At(expires_at_us), after)
+                parse_duration_ms(text).map_or(ExpiryPolicy::At(expires_at_us), relative_expiry)
             }
         }
     }

@@ -21,7 +21,7 @@ fn cluster_secrets() -> Secrets {
     Secrets::from_bytes([7; 32])
 }
 
-fn guard_with_mode(mode: AuthMode) -> AccessControl {
+fn access_control_with_mode(mode: AuthMode) -> AccessControl {
     AccessControl {
         mode,
         secrets: Some(SharedSecrets::new(cluster_secrets())),
@@ -42,9 +42,13 @@ impl TestServer {
             Value::Null => String::new(),
             body => body.to_string(),
         };
-        let signed = SignableRequest { method: method.as_str(), path, body: body.as_bytes() };
-        let header =
-            signed.sign(&cluster_secrets(), self.cluster.nodes[0].cluster_time_us(), &[nonce; 16]);
+        let signable_request =
+            SignableRequest { method: method.as_str(), path, body: body.as_bytes() };
+        let header = signable_request.sign(
+            &cluster_secrets(),
+            self.cluster.nodes[0].cluster_time_us(),
+            &[nonce; 16],
+        );
         let headers = [("authorization", header.as_str())];
         self.send(method, path, &headers, body).await
     }
@@ -81,7 +85,8 @@ fn authorizing_actions(path: &str, method: &str) -> Option<&'static [&'static st
         }
         _ if path.starts_with("/v1/access/") => &["grant"],
         _ if path.starts_with("/v1/tables/{table}/items/") && !is_read => &["write"],
-        // Restoring items requires both permissions on one access key, so no single action matches.
+        // Return a placeholder that matches no single action: restoring items requires both
+        // `define` and `write` on one access key.
         "/v1/tables/{table}/copies" if method == "put" => &["define and write"],
         _ if path.starts_with("/v1/tables/{table}/") => &["read"],
         "/v1/cluster/leave"
@@ -95,7 +100,7 @@ fn authorizing_actions(path: &str, method: &str) -> Option<&'static [&'static st
 
 #[tokio::test]
 async fn every_route_is_authorized_only_by_its_action() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
     let mut keys = Vec::new();
     for (nonce, action) in (1..).zip(ACTIONS) {
         keys.push((action, server.create_key(nonce, &[&format!("{action}:*")]).await));
@@ -109,11 +114,11 @@ async fn every_route_is_authorized_only_by_its_action() {
             let path = path.replace(['{', '}'], "x");
             let verb: Method = method.to_uppercase().parse().expect("a method");
             let actions = authorizing_actions(template, method);
-            let anonymous = server.send(verb.clone(), &path, &[], "").await;
+            let anonymous_response = server.send(verb.clone(), &path, &[], "").await;
             assert_eq!(
-                anonymous.status == 401,
+                anonymous_response.status == 401,
                 actions.is_some(),
-                "{method} {template} without a key: {anonymous:?}"
+                "{method} {template} without a key: {anonymous_response:?}"
             );
             for (action, key) in &keys {
                 let reply = server.send_with_key(verb.clone(), &path, key, "").await;
@@ -133,7 +138,7 @@ async fn every_route_is_authorized_only_by_its_action() {
 
 #[tokio::test]
 async fn unauthorized_responses_leak_no_information() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
     let reply = server.get("/v1/tables/raw/items/a").await;
     reply.assert_problem(401, "unauthenticated");
     assert_eq!(reply.header("www-authenticate"), "Bearer");
@@ -166,20 +171,22 @@ async fn unauthorized_responses_leak_no_information() {
 
 #[tokio::test]
 async fn access_key_is_created_used_updated_and_revoked() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
-    let admin = server.create_key(1, &["read,write,grant:*"]).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
+    let admin_key = server.create_key(1, &["read,write,grant:*"]).await;
     let body = r#"{"name": " shop ", "allow": "Write, read : raw", "expires": "1h"}"#;
-    let created = server.send_with_key(Method::POST, ACCESS_KEYS_PATH, &admin, body).await;
-    assert_eq!(created.status, 201, "{created:?}");
-    let created = created.json();
-    assert_eq!(created["name"], "shop");
-    assert_eq!(created["allow"], json!(["read,write:raw"]));
-    // The key expires one hour after the test clock's start time.
-    let expires = created["expires"].as_str().unwrap();
+    let create_response =
+        server.send_with_key(Method::POST, ACCESS_KEYS_PATH, &admin_key, body).await;
+    assert_eq!(create_response.status, 201, "{create_response:?}");
+    let create_response = create_response.json();
+    assert_eq!(create_response["name"], "shop");
+    assert_eq!(create_response["allow"], json!(["read,write:raw"]));
+    // The access key expires one hour after the test clock's start time.
+    let expires = create_response["expires"].as_str().unwrap();
     assert!(expires.starts_with("2023-11-14T23:13:2"), "{expires}");
-    assert_eq!(created["unconfirmed"], json!([]));
-    let (id, key) = (created["id"].as_str().unwrap(), created["key"].as_str().unwrap());
-    assert_eq!(created["made_by"], admin[3..19]);
+    assert_eq!(create_response["unconfirmed"], json!([]));
+    let (id, key) =
+        (create_response["id"].as_str().unwrap(), create_response["key"].as_str().unwrap());
+    assert_eq!(create_response["made_by"], admin_key[3..19]);
     let item = "/v1/tables/raw/items/a";
     let get = |key: &str| {
         let key = key.to_owned();
@@ -188,14 +195,14 @@ async fn access_key_is_created_used_updated_and_revoked() {
     };
     get(key).await.assert_problem(404, "not_found");
 
-    // The secret is only returned at creation, never in a listing.
-    let listing = server.send_with_key(Method::GET, ACCESS_KEYS_PATH, &admin, "").await;
+    // An access key's secret is returned only at creation, never in a listing.
+    let listing = server.send_with_key(Method::GET, ACCESS_KEYS_PATH, &admin_key, "").await;
     assert_eq!(listing.json()["keys"].as_array().map(Vec::len), Some(2));
     let text = String::from_utf8_lossy(&listing.body).into_owned();
     assert!(!text.contains(&key[20..]) && !text.contains("hash"), "{text}");
 
     let path = format!("{ACCESS_KEYS_PATH}/{id}");
-    let patch = |body: &'static str| server.send_with_key(Method::PATCH, &path, &admin, body);
+    let patch = |body: &'static str| server.send_with_key(Method::PATCH, &path, &admin_key, body);
     patch(r#"{"allow": ["define:raw"]}"#).await.assert_problem(403, "forbidden");
     patch(r#"{"allow": []}"#).await.assert_problem(400, "bad_request");
     patch(r#"{"alow": []}"#).await.assert_problem(400, "bad_request");
@@ -204,30 +211,30 @@ async fn access_key_is_created_used_updated_and_revoked() {
     assert_eq!(patch(r#"{"allow": ["read:raw"]}"#).await.status, 200);
     get(key).await.assert_problem(404, "not_found");
 
-    // Key expiry uses the cluster-wide time, so a local clock that is a day ahead does not expire
-    // the key.
+    // Access key expiry uses the cluster-wide time, so a local clock that is a day ahead does not
+    // expire the access key.
     server.clock.advance_ms(86_400_000);
     get(key).await.assert_problem(404, "not_found");
     server.cluster.clock.advance_ms(3_600_000);
     get(key).await.assert_problem(401, "expired");
-    let renewed = patch(r#"{"expires": null}"#).await;
-    assert_eq!(renewed.json()["expires"], Value::Null);
+    let renew_response = patch(r#"{"expires": null}"#).await;
+    assert_eq!(renew_response.json()["expires"], Value::Null);
     get(key).await.assert_problem(404, "not_found");
 
-    let revoked = server.send_with_key(Method::DELETE, &path, &admin, "").await;
-    assert_eq!(revoked.json()["revoked"], json!([id]));
+    let revoke_response = server.send_with_key(Method::DELETE, &path, &admin_key, "").await;
+    assert_eq!(revoke_response.json()["revoked"], json!([id]));
     get(key).await.assert_problem(401, "revoked");
     patch("{}").await.assert_problem(404, "no_such_key");
 }
 
 #[tokio::test]
 async fn access_key_cannot_escalate_privileges() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
-    let tenant = server.create_key(1, &["read,write,grant:raw/t1", "read:folded"]).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
+    let tenant_key = server.create_key(1, &["read,write,grant:raw/t1", "read:folded"]).await;
     let create = |allow: &str| {
         let body = json!({"name": "x", "allow": [allow]}).to_string();
-        let (server, tenant) = (&server, &tenant);
-        async move { server.send_with_key(Method::POST, ACCESS_KEYS_PATH, tenant, &body).await }
+        let (server, tenant_key) = (&server, &tenant_key);
+        async move { server.send_with_key(Method::POST, ACCESS_KEYS_PATH, tenant_key, &body).await }
     };
     for (allow, status) in [
         ("read:raw/t1", 201),
@@ -236,14 +243,15 @@ async fn access_key_cannot_escalate_privileges() {
         ("read:raw", 403),
         ("read:*", 403),
         ("define:raw", 403),
-        // The tenant's key can read this table but has no `grant` permission on it.
+        // The tenant's access key can read the table `folded` but lacks the `grant` permission
+        // needed to delegate that access.
         ("read:folded", 403),
     ] {
         assert_eq!(create(allow).await.status, status, "{allow}");
     }
-    // The listing only shows the keys that the caller can manage: those it created, but not its
-    // own.
-    let listing = server.send_with_key(Method::GET, ACCESS_KEYS_PATH, &tenant, "").await;
+    // The listing shows only the access keys that the caller created, and omits the caller's own
+    // access key.
+    let listing = server.send_with_key(Method::GET, ACCESS_KEYS_PATH, &tenant_key, "").await;
     assert_eq!(listing.json()["keys"].as_array().map(Vec::len), Some(2));
     let child = create("read,grant:raw/t1").await.json();
     let child = child["key"].as_str().expect("a key");
@@ -253,20 +261,20 @@ async fn access_key_cannot_escalate_privileges() {
     let item = "/v1/tables/raw/items/t1x";
     let reply = server.send_with_key(Method::GET, item, reader, "").await;
     assert_eq!(reply.status, 404);
-    // Revocation cascades to all keys that the revoked key created, transitively.
-    let path = format!("{ACCESS_KEYS_PATH}/{}", &tenant[3..19]);
-    let revoked = server.send_signed(Method::DELETE, &path, &Value::Null, 2).await;
-    assert_eq!(revoked.json()["revoked"].as_array().map(Vec::len), Some(5));
+    // Revoking an access key also revokes all access keys created with it, transitively.
+    let path = format!("{ACCESS_KEYS_PATH}/{}", &tenant_key[3..19]);
+    let revoke_response = server.send_signed(Method::DELETE, &path, &Value::Null, 2).await;
+    assert_eq!(revoke_response.json()["revoked"].as_array().map(Vec::len), Some(5));
     let reply = server.send_with_key(Method::GET, item, reader, "").await;
     reply.assert_problem(401, "revoked");
 }
 
 #[tokio::test]
 async fn child_key_expires_no_later_than_its_parent() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
     let body = json!({"name": "a", "allow": ["read,grant:*"], "expires": "1h"});
-    let created = server.send_signed(Method::POST, ACCESS_KEYS_PATH, &body, 1).await.json();
-    let parent_key = created["key"].as_str().expect("a key");
+    let create_response = server.send_signed(Method::POST, ACCESS_KEYS_PATH, &body, 1).await.json();
+    let parent_key = create_response["key"].as_str().expect("a key");
     for (expires, status) in [("\"1h\"", 201), ("\"2h\"", 403), ("null", 403)] {
         let body = format!(r#"{{"name": "b", "allow": ["read:raw"], "expires": {expires}}}"#);
         let reply = server.send_with_key(Method::POST, ACCESS_KEYS_PATH, parent_key, &body).await;
@@ -274,18 +282,18 @@ async fn child_key_expires_no_later_than_its_parent() {
     }
     let body = r#"{"name": "b", "allow": ["read:raw"]}"#;
     let reply = server.send_with_key(Method::POST, ACCESS_KEYS_PATH, parent_key, body).await;
-    assert_eq!(reply.json()["expires"], created["expires"]);
+    assert_eq!(reply.json()["expires"], create_response["expires"]);
 }
 
 #[tokio::test]
 async fn signed_request_creates_one_key_and_authorizes_nothing_else() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Warn)).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Warn)).await;
     let body = json!({"name": "first", "allow": ["grant:*"]});
     let first = server.send_signed(Method::POST, ACCESS_KEYS_PATH, &body, 1).await;
     assert_eq!(first.status, 201);
-    // Replaying an intercepted request must not create a second key.
-    let replayed = server.send_signed(Method::POST, ACCESS_KEYS_PATH, &body, 1).await;
-    replayed.assert_problem(409, "key_exists");
+    // Replaying an intercepted signed request must not create a second access key.
+    let replay_response = server.send_signed(Method::POST, ACCESS_KEYS_PATH, &body, 1).await;
+    replay_response.assert_problem(409, "key_exists");
     // An anonymous client cannot create an access key, even when authentication is not enforced.
     let reply = server.post(ACCESS_KEYS_PATH, body.to_string()).await;
     reply.assert_problem(401, "unauthenticated");
@@ -293,14 +301,14 @@ async fn signed_request_creates_one_key_and_authorizes_nothing_else() {
     let detail = auth_off.post(ACCESS_KEYS_PATH, body.to_string()).await;
     let detail = detail.assert_problem(401, "unauthenticated");
     assert!(detail.contains("kinfold access init"), "{detail}");
-    let auth_on = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
+    let auth_on = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
     let reply = auth_on.send_signed(Method::GET, "/v1/tables", &Value::Null, 1).await;
     reply.assert_problem(401, "unauthenticated");
 }
 
 #[tokio::test]
 async fn prefix_permission_allows_matching_items_but_not_table_scan() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
     let key = server.create_key(1, &["read,write:sorted/t1"]).await;
     let put = |path: &'static str| server.send_with_key(Method::PUT, path, &key, "1");
     assert_eq!(put("/v1/tables/sorted/items/t1/a").await.status, 204);
@@ -333,7 +341,7 @@ async fn prefix_permission_allows_matching_items_but_not_table_scan() {
 
 #[tokio::test]
 async fn write_response_omits_value_without_read_permission() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
     let writer = server.create_key(1, &["write:*"]).await;
     let reader_writer = server.create_key(2, &["read,write:*"]).await;
     let operations = "/v1/tables/counters/items/a/operations";
@@ -359,7 +367,7 @@ async fn write_response_omits_value_without_read_permission() {
 
 #[tokio::test]
 async fn warn_mode_serves_and_counts_unauthorized_requests() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Warn)).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Warn)).await;
     let key = server.create_key(1, &["read:raw"]).await;
     server.put_text("/v1/tables/raw/items/a", "x").await;
     let item = "/v1/tables/raw/items/a";
@@ -388,15 +396,20 @@ async fn cross_origin_requests_require_allowed_origin() {
     let item = "/v1/tables/raw/items/a";
     let origin_headers =
         |origin: &'static str| [("origin", origin), ("sec-fetch-site", "cross-site")];
-    let evil = server.put(item, &origin_headers("https://evil.example"), "x").await;
-    evil.assert_problem(403, "cross_site");
-    assert!(!evil.has_header("access-control-allow-origin"));
-    let shop = server.put(item, &origin_headers("https://shop.example"), "x").await;
-    assert_eq!(shop.status, 204);
-    assert_eq!(shop.header("access-control-allow-origin"), "https://shop.example");
-    assert_eq!(shop.header("vary"), "Origin");
-    let exposed = shop.header("access-control-expose-headers");
-    assert!(exposed.contains("kinfold-context") && exposed.contains("etag"));
+    let disallowed_origin_response =
+        server.put(item, &origin_headers("https://evil.example"), "x").await;
+    disallowed_origin_response.assert_problem(403, "cross_site");
+    assert!(!disallowed_origin_response.has_header("access-control-allow-origin"));
+    let allowed_origin_response =
+        server.put(item, &origin_headers("https://shop.example"), "x").await;
+    assert_eq!(allowed_origin_response.status, 204);
+    assert_eq!(
+        allowed_origin_response.header("access-control-allow-origin"),
+        "https://shop.example"
+    );
+    assert_eq!(allowed_origin_response.header("vary"), "Origin");
+    let exposed_headers = allowed_origin_response.header("access-control-expose-headers");
+    assert!(exposed_headers.contains("kinfold-context") && exposed_headers.contains("etag"));
     let preflight = |origin: &'static str| {
         let server = &server;
         async move {
@@ -404,10 +417,10 @@ async fn cross_origin_requests_require_allowed_origin() {
             server.send(Method::OPTIONS, item, &headers, "").await
         }
     };
-    let allowed = preflight("https://shop.example").await;
-    assert_eq!(allowed.status, 204);
-    assert!(allowed.header("access-control-allow-methods").contains("PUT"));
-    let headers = allowed.header("access-control-allow-headers");
+    let preflight_response = preflight("https://shop.example").await;
+    assert_eq!(preflight_response.status, 204);
+    assert!(preflight_response.header("access-control-allow-methods").contains("PUT"));
+    let headers = preflight_response.header("access-control-allow-headers");
     assert!(headers.contains("authorization"));
     preflight("https://evil.example").await.assert_problem(403, "cross_site");
     assert_eq!(server.get(item).await.status, 200);
@@ -424,50 +437,56 @@ async fn cross_origin_requests_require_allowed_origin() {
 
 #[tokio::test]
 async fn rate_limited_request_gets_retry_after() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
-    let admin = server.create_key(1, &["read,write,define,grant:*"]).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
+    let admin_key = server.create_key(1, &["read,write,define,grant:*"]).await;
     let path = "/v1/tables/raw";
     let limits = r#"{"limits": {"reads_per_second": 1, "writes_per_second": "2"}}"#;
-    let patched = server.send_with_key(Method::PATCH, path, &admin, limits).await;
-    assert_eq!(patched.json()["limits"], json!({"reads_per_second": 1, "writes_per_second": 2}));
-    let get = || server.send_with_key(Method::GET, "/v1/tables/raw/items/a", &admin, "");
+    let patch_response = server.send_with_key(Method::PATCH, path, &admin_key, limits).await;
+    assert_eq!(
+        patch_response.json()["limits"],
+        json!({"reads_per_second": 1, "writes_per_second": 2})
+    );
+    let get = || server.send_with_key(Method::GET, "/v1/tables/raw/items/a", &admin_key, "");
     for _ in 0..10 {
         assert_eq!(get().await.status, 404);
     }
     let stopwatch = Stopwatch::start();
-    let throttled = get().await;
+    let throttled_response = get().await;
     // The server delays the 429 response, to slow down clients that do not back off.
     assert!(u128::from(stopwatch.elapsed_ns()) >= THROTTLED_RESPONSE_DELAY.as_nanos());
-    let detail = throttled.assert_problem(429, "throttled");
+    let detail = throttled_response.assert_problem(429, "throttled");
     assert!(detail.contains("reads_per_second of the table raw is 1"), "{detail}");
-    assert_eq!(throttled.header("retry-after"), "1");
-    assert_eq!(throttled.json()["limit"], "reads_per_second");
+    assert_eq!(throttled_response.header("retry-after"), "1");
+    assert_eq!(throttled_response.json()["limit"], "reads_per_second");
     // The read limit does not affect writes or other tables.
-    let other = server.send_with_key(Method::GET, "/v1/tables/folded/items/a", &admin, "").await;
+    let other =
+        server.send_with_key(Method::GET, "/v1/tables/folded/items/a", &admin_key, "").await;
     assert_eq!(other.status, 404);
     // The rate limiter admits or rejects a batch as a whole.
     let put = |key: &str| json!({"put": {"table": "raw", "partition_key": key, "value": 1}});
     let batch = |count: usize| {
         let keys: Vec<Value> = (0..count).map(|key| put(&format!("k{key}"))).collect();
         let body = json!({ "requests": keys }).to_string();
-        let (server, admin) = (&server, &admin);
-        async move { server.send_with_key(Method::POST, "/v1/batch", admin, &body).await }
+        let (server, admin_key) = (&server, &admin_key);
+        async move { server.send_with_key(Method::POST, "/v1/batch", admin_key, &body).await }
     };
     assert_eq!(batch(15).await.status, 200);
     let detail = batch(6).await.assert_problem(429, "throttled");
     assert!(detail.contains("writes_per_second"), "{detail}");
     assert_eq!(batch(5).await.status, 200);
 
-    // An access key has its own rate limits and cannot create a key with higher ones.
+    // An access key has its own rate limits and cannot create another access key with higher
+    // limits.
     let body = r#"{"name": "x", "allow": ["read,write,grant:folded"], "limits": {"bytes_per_second": 10}}"#;
-    let created = server.send_with_key(Method::POST, ACCESS_KEYS_PATH, &admin, body).await.json();
-    let key = created["key"].as_str().expect("a key");
+    let create_response =
+        server.send_with_key(Method::POST, ACCESS_KEYS_PATH, &admin_key, body).await.json();
+    let key = create_response["key"].as_str().expect("a key");
     let item = "/v1/tables/folded/items/b";
     let value = "x".repeat(200);
     // A full token bucket admits a request larger than its capacity, and its balance goes negative.
     assert_eq!(server.send_with_key(Method::PUT, item, key, &value).await.status, 204);
-    let throttled = server.send_with_key(Method::PUT, item, key, "y").await;
-    let detail = throttled.assert_problem(429, "throttled");
+    let throttled_response = server.send_with_key(Method::PUT, item, key, "y").await;
+    let detail = throttled_response.assert_problem(429, "throttled");
     assert!(detail.contains("bytes_per_second of the key"), "{detail}");
     for (limits, status) in [("{}", 403), (r#"{"bytes_per_second": 11}"#, 403), ("null", 201)] {
         let body = format!(r#"{{"name": "y", "allow": ["read:folded"], "limits": {limits}}}"#);
@@ -478,18 +497,19 @@ async fn rate_limited_request_gets_retry_after() {
 
 #[tokio::test]
 async fn clients_cannot_bypass_rate_limit_with_background_scans() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
-    let admin = server.create_key(1, &["read,define,grant:*"]).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
+    let admin_key = server.create_key(1, &["read,define,grant:*"]).await;
     let client = server.create_key(2, &["read,write:raw"]).await;
-    let backup = server.create_key(3, &["read,observe:*"]).await;
+    let backup_key = server.create_key(3, &["read,observe:*"]).await;
     let limits = r#"{"limits": {"reads_per_second": 1}}"#;
-    let patched = server.send_with_key(Method::PATCH, "/v1/tables/raw", &admin, limits);
-    assert_eq!(patched.await.status, 200);
+    let patch_response = server.send_with_key(Method::PATCH, "/v1/tables/raw", &admin_key, limits);
+    assert_eq!(patch_response.await.status, 200);
     let scan_paths = ["/v1/tables/raw/items?background=true", "/v1/tables/raw/copies"];
-    // The token bucket holds ten seconds of burst capacity. Backup scans must not consume it.
+    // Run more backup scans than the table's token bucket would admit (10 reads), to check that
+    // backup scans consume no tokens.
     for _ in 0..6 {
         for path in scan_paths {
-            let page = server.send_with_key(Method::GET, path, &backup, "").await;
+            let page = server.send_with_key(Method::GET, path, &backup_key, "").await;
             assert_eq!(page.status, 200, "{path}: {page:?}");
         }
     }
@@ -498,44 +518,46 @@ async fn clients_cannot_bypass_rate_limit_with_background_scans() {
         assert_eq!(page.status, 200, "{path}: {page:?}");
     }
     for path in scan_paths {
-        let throttled = server.send_with_key(Method::GET, path, &client, "").await;
-        throttled.assert_problem(429, "throttled");
-        let page = server.send_with_key(Method::GET, path, &backup, "").await;
+        let throttled_response = server.send_with_key(Method::GET, path, &client, "").await;
+        throttled_response.assert_problem(429, "throttled");
+        let page = server.send_with_key(Method::GET, path, &backup_key, "").await;
         assert_eq!(page.status, 200, "{path}: {page:?}");
     }
 }
 
 #[tokio::test]
 async fn backed_up_access_key_works_in_another_cluster() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
-    let shop = server.create_key(1, &["read:raw"]).await;
-    let backup = server.create_key(2, &["read,observe:*"]).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
+    let shop_key = server.create_key(1, &["read:raw"]).await;
+    let backup_key = server.create_key(2, &["read,observe:*"]).await;
     let path = format!("{ACCESS_KEYS_PATH}?hashes=true");
-    let rejected = server.send_with_key(Method::GET, &path, &shop, "").await;
-    rejected.assert_problem(403, "forbidden");
-    let exported = server.send_with_key(Method::GET, &path, &backup, "").await.json();
+    let rejected_response = server.send_with_key(Method::GET, &path, &shop_key, "").await;
+    rejected_response.assert_problem(403, "forbidden");
+    let exported = server.send_with_key(Method::GET, &path, &backup_key, "").await.json();
     let keys = exported["keys"].as_array().expect("keys");
     let exported = keys
         .iter()
-        .find(|key| shop.contains(key["id"].as_str().expect("an id")))
+        .find(|key| shop_key.contains(key["id"].as_str().expect("an id")))
         .expect("the shop's key");
 
-    let other = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
+    let other_server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
     let item_path = "/v1/tables/raw/items/a";
-    let unknown = other.send_with_key(Method::GET, item_path, &shop, "").await;
-    unknown.assert_problem(401, "unauthenticated");
+    let unknown_key_response =
+        other_server.send_with_key(Method::GET, item_path, &shop_key, "").await;
+    unknown_key_response.assert_problem(401, "unauthenticated");
     let body = json!({
         "name": exported["name"], "allow": exported["allow"], "expires": null, "limits": exported["limits"],
         "hash": exported["hash"],
     });
     let path = format!("{ACCESS_KEYS_PATH}/{}", exported["id"].as_str().expect("an id"));
     // Restoring an access key requires the same permissions as creating it.
-    let unprivileged_key = other.create_key(3, &["define,write:*"]).await;
-    let rejected =
-        other.send_with_key(Method::PUT, &path, &unprivileged_key, &body.to_string()).await;
-    rejected.assert_problem(403, "forbidden");
-    let created = other.send_signed(Method::PUT, &path, &body, 4).await;
-    assert_eq!(created.status, 201, "{created:?}");
-    let found = other.send_with_key(Method::GET, item_path, &shop, "").await;
-    found.assert_problem(404, "not_found");
+    let unprivileged_key = other_server.create_key(3, &["define,write:*"]).await;
+    let rejected_response =
+        other_server.send_with_key(Method::PUT, &path, &unprivileged_key, &body.to_string()).await;
+    rejected_response.assert_problem(403, "forbidden");
+    let create_response = other_server.send_signed(Method::PUT, &path, &body, 4).await;
+    assert_eq!(create_response.status, 201, "{create_response:?}");
+    let authorized_response =
+        other_server.send_with_key(Method::GET, item_path, &shop_key, "").await;
+    authorized_response.assert_problem(404, "not_found");
 }

@@ -28,8 +28,8 @@ async fn tables_are_created_updated_listed_and_dropped() {
     expected.extend(settings);
     let expected = Value::Object(expected);
     assert_eq!(reply.json(), expected);
-    let fetched = server.get(path).await;
-    let mut document = fetched.json();
+    let get_response = server.get(path).await;
+    let mut document = get_response.json();
     let folds_with = document["folds_with"].take();
     assert_eq!(folds_with["reconciler"], "lines");
     assert_eq!(folds_with["pinned"], false);
@@ -42,10 +42,11 @@ async fn tables_are_created_updated_listed_and_dropped() {
     assert_eq!(list["tables"][0], expected);
 
     // A PUT of the definition that GET returned is a no-op.
-    let before = server.cluster.definition("carts");
-    assert_eq!(server.put(path, &[], fetched.body).await.status, 200);
-    assert_eq!(server.cluster.definition("carts"), before);
-    // Raising `n` above the cluster size succeeds, with a warning that gives the member count.
+    let definition_before = server.cluster.definition("carts");
+    assert_eq!(server.put(path, &[], get_response.body).await.status, 200);
+    assert_eq!(server.cluster.definition("carts"), definition_before);
+    // Raising the replication factor `n` above the cluster size succeeds, with a warning that gives
+    // the member count.
     let reply = server.put(path, &[], r#"{"n": 4, "r": 1}"#).await;
     assert_eq!(reply.status, 200);
     assert!(reply.json()["warnings"][0].as_str().unwrap().contains("3 members"));
@@ -112,17 +113,17 @@ async fn patch_changes_only_the_given_settings() {
     let patch =
         async |path: &str, body: &str| server.send(Method::PATCH, path, &[], body.to_owned()).await;
     let path = "/v1/tables/counters";
-    let before = server.cluster.definition("counters").unwrap();
+    let definition_before = server.cluster.definition("counters").unwrap();
     assert_eq!(patch(path, r#"{"n": 2}"#).await.status, 200);
-    let after = TableDefinition { n: 2, ..before.clone() };
-    assert_eq!(server.cluster.definition("counters"), Some(after));
+    let definition_after = TableDefinition { n: 2, ..definition_before.clone() };
+    assert_eq!(server.cluster.definition("counters"), Some(definition_after));
     // A PATCH with the body of a GET is a no-op, even if an editor added a byte order mark.
-    let fetched = server.get(path).await.body;
-    let saved = [&b"\xef\xbb\xbf"[..], &fetched].concat();
-    let reply = server.send(Method::PATCH, path, &[], saved).await;
+    let get_response = server.get(path).await.body;
+    let body_with_bom = [&b"\xef\xbb\xbf"[..], &get_response].concat();
+    let reply = server.send(Method::PATCH, path, &[], body_with_bom).await;
     assert_eq!(reply.status, 200, "{reply:?}");
     assert_eq!(patch(path, r#"{"n": null}"#).await.status, 200);
-    assert_eq!(server.cluster.definition("counters"), Some(before));
+    assert_eq!(server.cluster.definition("counters"), Some(definition_before));
     let reply = patch(path, r#"{"replicas": null}"#).await;
     let detail = reply.assert_problem(422, "invalid_table");
     assert!(detail.starts_with("replicas"), "{detail}");
@@ -145,22 +146,22 @@ async fn incompatible_reconciler_change_requires_confirmation() {
     let operations = format!("{path}/items/k/operations");
     assert_eq!(server.post(&operations, "1").await.status, 200);
 
-    let before = server.cluster.definition("counters");
+    let definition_before = server.cluster.definition("counters");
     for body in [r#"{"w": 1}"#, r#"{"reconciler": "lines"}"#] {
         let detail = server.put(path, &[], body).await.assert_problem(409, "needs_confirm");
         assert!(detail.contains("?confirm=counters") && detail.contains("PATCH"), "{detail}");
         let reply = server.put(&format!("{path}?confirm=raw"), &[], body).await;
         reply.assert_problem(409, "needs_confirm");
     }
-    assert_eq!(server.cluster.definition("counters"), before);
+    assert_eq!(server.cluster.definition("counters"), definition_before);
     assert_eq!(server.get(&format!("{path}/items/k")).await.body, "1");
     let full_definition = r#"{"reconciler": "sum", "w": 1}"#;
     let put = server.put(path, &[], full_definition).await;
     assert_eq!(put.status, 200, "{put:?}");
-    let confirmed = format!("{path}?confirm=counters");
-    assert_eq!(server.put(&confirmed, &[], "{}").await.status, 200);
-    // Switching from plain values to a CRDT also needs confirmation, because they are not valid
-    // CRDT states.
+    let confirm_path = format!("{path}?confirm=counters");
+    assert_eq!(server.put(&confirm_path, &[], "{}").await.status, 200);
+    // Switching a table from plain values to a CRDT needs confirmation, because the stored plain
+    // values are not valid CRDT states.
     server.put_text("/v1/tables/raw/items/k", "x").await;
     let reply = server.put("/v1/tables/raw", &[], sum_definition).await;
     reply.assert_problem(409, "needs_confirm");
@@ -197,14 +198,14 @@ async fn risky_table_changes_return_warnings() {
 async fn modules_are_uploaded_listed_and_rolled_back() {
     let server = serve().await;
     let path = "/v1/reconcilers/mine";
-    let wasm = [("content-type", "application/wasm")];
-    let reply = server.put(path, &wasm, "\0asm one").await;
+    let wasm_headers = [("content-type", "application/wasm")];
+    let reply = server.put(path, &wasm_headers, "\0asm one").await;
     assert_eq!(reply.status, 201, "{reply:?}");
-    let first = Digest::of(b"\0asm one").to_string();
+    let first_digest = Digest::of(b"\0asm one").to_string();
     assert_eq!(
         reply.json(),
         json!({
-            "name": "mine", "digest": first, "size_bytes": 8, "kind": "reconciler",
+            "name": "mine", "digest": first_digest, "size_bytes": 8, "kind": "reconciler",
             "laws": {"verdict": "no counterexample", "cases": 100, "text": "no counterexample in 100 cases"},
         })
     );
@@ -213,14 +214,14 @@ async fn modules_are_uploaded_listed_and_rolled_back() {
     assert_eq!(server.put(path, &curl_default_type, "\0asm two").await.status, 201);
     server.put("/v1/tables/t", &[], r#"{"reconciler": "mine"}"#).await;
 
-    let fetched = server.get(path).await.json();
-    assert_eq!(fetched["name"], "mine");
-    assert_eq!(fetched["digest"], Digest::of(b"\0asm two").to_string());
-    assert_eq!(fetched["tables"], json!(["t"]));
-    assert_eq!(fetched["versions"].as_array().unwrap().len(), 2);
-    assert_eq!((&fetched["folds"], &fetched["failures"]), (&json!(9), &json!(3)));
+    let get_response = server.get(path).await.json();
+    assert_eq!(get_response["name"], "mine");
+    assert_eq!(get_response["digest"], Digest::of(b"\0asm two").to_string());
+    assert_eq!(get_response["tables"], json!(["t"]));
+    assert_eq!(get_response["versions"].as_array().unwrap().len(), 2);
+    assert_eq!((&get_response["folds"], &get_response["failures"]), (&json!(9), &json!(3)));
     let list = server.get("/v1/reconcilers").await.json();
-    assert_eq!(list["reconcilers"][1], fetched);
+    assert_eq!(list["reconcilers"][1], get_response);
 
     let accept = [("accept", "application/wasm")];
     let bytes = server.get_with_headers(path, &accept).await;
@@ -228,56 +229,57 @@ async fn modules_are_uploaded_listed_and_rolled_back() {
     assert_eq!(bytes.header("content-type"), "application/wasm");
     let reply = server.get_with_headers(path, &[("accept", "text/html")]).await;
     reply.assert_problem(406, "not_acceptable");
-    // The node has learned of the module through gossip but has not downloaded it yet.
+    // Fetching the `sum` module returns 503: the node has learned of the module through gossip but
+    // has not downloaded the binary yet.
     let reply = server.get_with_headers("/v1/reconcilers/sum", &accept).await;
     reply.assert_problem(503, "not_ready");
 
-    let rollback = format!("{path}/rollback");
-    let reply = server.post(&rollback, json!({"digest": first}).to_string()).await;
+    let rollback_path = format!("{path}/rollback");
+    let reply = server.post(&rollback_path, json!({"digest": first_digest}).to_string()).await;
     assert_eq!(reply.status, 200, "{reply:?}");
-    assert_eq!(reply.json()["digest"], first);
+    assert_eq!(reply.json()["digest"], first_digest);
     assert_eq!(server.get_with_headers(path, &accept).await.body, "\0asm one");
-    let unknown = json!({"digest": Digest::of(b"?").to_string()}).to_string();
-    let reply = server.post(&rollback, unknown.clone()).await;
+    let unknown_digest_body = json!({"digest": Digest::of(b"?").to_string()}).to_string();
+    let reply = server.post(&rollback_path, unknown_digest_body.clone()).await;
     reply.assert_problem(404, "no_such_reconciler");
-    let reply = server.post("/v1/reconcilers/none/rollback", unknown).await;
+    let reply = server.post("/v1/reconcilers/none/rollback", unknown_digest_body).await;
     reply.assert_problem(404, "no_such_reconciler");
     // A rollback without a digest restores the previous module version, so a second rollback undoes
     // the first.
-    let second = Digest::of(b"\0asm two").to_string();
-    for (from, to) in [(&first, &second), (&second, &first)] {
+    let second_digest = Digest::of(b"\0asm two").to_string();
+    for (from, to) in [(&first_digest, &second_digest), (&second_digest, &first_digest)] {
         server.cluster.clock.advance_ms(1);
-        let response = server.post(&rollback, "{}").await.json();
+        let response = server.post(&rollback_path, "{}").await.json();
         let expected = json!({"from": from, "to": to, "changed": true});
         assert_eq!(response["rolled_back"], expected);
     }
-    let fetched = server.get(path).await.json();
-    let history = fetched["history"].as_array().unwrap();
+    let get_response = server.get(path).await.json();
+    let history = get_response["history"].as_array().unwrap();
     assert_eq!(history.len(), 5);
     assert_eq!(history[0]["deed"], "uploaded");
     assert_eq!(history[4]["deed"], "rolled back");
-    assert_eq!(history[4]["digest"], first);
-    assert_eq!(fetched["previous"], second);
-    let version = &fetched["versions"][1];
+    assert_eq!(history[4]["digest"], first_digest);
+    assert_eq!(get_response["previous"], second_digest);
+    let version = &get_response["versions"][1];
     assert_eq!((&version["current"], &version["pinned_by"]), (&json!(false), &json!([])));
     for body in [r#"{"digest": "x"}"#, r#"{"digest": 3}"#] {
-        server.post(&rollback, body).await.assert_problem(400, "bad_request");
+        server.post(&rollback_path, body).await.assert_problem(400, "bad_request");
     }
-    let extra = json!({"digest": first, "now": true}).to_string();
-    server.post(&rollback, extra).await.assert_problem(400, "bad_request");
+    let extra_field_body = json!({"digest": first_digest, "now": true}).to_string();
+    server.post(&rollback_path, extra_field_body).await.assert_problem(400, "bad_request");
     server.get("/v1/reconcilers/none").await.assert_problem(404, "no_such_reconciler");
 
     let detail = server.delete(path, &[]).await.assert_problem(400, "bad_request");
     assert!(detail.contains("confirm=mine"), "{detail}");
-    let confirmed = format!("{path}?confirm=mine");
-    let reply = server.delete(&confirmed, &[]).await;
+    let confirm_path = format!("{path}?confirm=mine");
+    let reply = server.delete(&confirm_path, &[]).await;
     assert_eq!(reply.json()["tables"], json!(["t"]));
     let detail = reply.assert_problem(409, "reconciler_in_use");
     assert!(detail.contains("the table t"), "{detail}");
     server.delete("/v1/tables/t?confirm=t", &[]).await;
-    assert_eq!(server.delete(&confirmed, &[]).await.status, 204);
+    assert_eq!(server.delete(&confirm_path, &[]).await.status, 204);
     server.get(path).await.assert_problem(404, "no_such_reconciler");
-    let reply = server.delete(&confirmed, &[]).await;
+    let reply = server.delete(&confirm_path, &[]).await;
     reply.assert_problem(404, "no_such_reconciler");
 }
 
@@ -370,8 +372,8 @@ async fn health_readiness_and_metrics_reflect_node_state() {
     server.put_text("/v1/tables/raw/items/k", "x").await;
     server.get("/v1/tables/raw/items/k").await;
     server.cluster.nodes[0].drain();
-    // A node that is not ready may have a stale catalog. It returns 503, because a client would
-    // treat 404 as authoritative.
+    // A node that is not ready returns 503 for an unknown table: the node's catalog may be stale,
+    // and a client would treat 404 as authoritative.
     let unknown = server.get("/v1/tables/unheard/items/k").await;
     unknown.assert_problem(503, "not_ready");
     let detail = server.get("/readyz").await.assert_problem(503, "not_ready");
@@ -453,7 +455,8 @@ async fn down_member_can_be_removed() {
     let server =
         serve_cluster(TestCluster::with_nodes(&["a", "b"]).await, AccessControl::default()).await;
     server.cluster.set_partitioned(true);
-    let sees_member_down = |node: &Node| node.cluster_view().members.iter().any(|other| !other.up);
+    let sees_member_down =
+        |node: &Node| node.cluster_view().members.iter().any(|other| !other.is_up);
     server.cluster.advance_until(sees_member_down).await;
     let reply = server.delete("/v1/cluster/members/b", &[]).await;
     assert_eq!(reply.status, 202, "{reply:?}");

@@ -118,10 +118,10 @@ async fn partial_failure_returns_batch_incomplete() {
 #[tokio::test]
 async fn invalid_request_rejects_whole_batch() {
     let server = serve().await;
-    let valid = json!({"put": {"table": "raw", "partition_key": "fine", "value": 1}});
+    let valid_request = json!({"put": {"table": "raw", "partition_key": "fine", "value": 1}});
     let context = server.put_text("/v1/tables/raw/items/other", "x").await;
     let oversized_value = "x".repeat(1001);
-    for (invalid, code) in [
+    for (invalid_request, code) in [
         (json!({"put": {"table": "none", "partition_key": "a", "value": 1}}), "bad_request"),
         (json!({"put": {"table": "raw", "partition_key": "a"}}), "bad_request"),
         (
@@ -166,7 +166,7 @@ async fn invalid_request_rejects_whole_batch() {
         (json!({"frobnicate": {"table": "raw", "partition_key": "a"}}), "bad_request"),
         (json!(7), "bad_request"),
     ] {
-        let reply = send_batch(&server, json!([valid, invalid])).await;
+        let reply = send_batch(&server, json!([valid_request, invalid_request])).await;
         let detail = reply.assert_problem(400, code);
         assert_eq!(reply.json()["request"], 1, "{detail}");
         assert_eq!(reply.json()["stored"], "no", "{detail}");
@@ -217,8 +217,8 @@ async fn batch_accepts_byte_order_mark_and_utf16() {
 #[tokio::test]
 async fn item_over_batch_response_limit_fails_individually() {
     let server = serve().await;
-    let large = json!({"r": 1, "w": 1, "max_value_bytes": "9MiB"}).to_string();
-    let created = server.put("/v1/tables/large", &[], large).await;
+    let table_definition = json!({"r": 1, "w": 1, "max_value_bytes": "9MiB"}).to_string();
+    let created = server.put("/v1/tables/large", &[], table_definition).await;
     assert!(created.status.is_success(), "{created:?}");
     for key in ["a", "b", "c"] {
         let value = Bytes::from(vec![b'x'; 8 << 20]);
@@ -253,11 +253,12 @@ async fn idempotency_key_deduplicates_across_batch_and_single_write() {
 async fn failed_batch_reports_whether_writes_may_be_stored() {
     let server = serve().await;
     let put = json!({"put": {"table": "raw", "partition_key": "a", "value": 1}});
-    let invalid = json!({"operation": {"table": "counters", "partition_key": "a", "body": "?"}});
+    let invalid_request =
+        json!({"operation": {"table": "counters", "partition_key": "a", "body": "?"}});
     for (requests, stored) in [
-        (json!([invalid]), "no"),
-        (json!([{"get": {"table": "raw", "partition_key": "a"}}, invalid]), "no"),
-        (json!([put, invalid]), "maybe"),
+        (json!([invalid_request]), "no"),
+        (json!([{"get": {"table": "raw", "partition_key": "a"}}, invalid_request]), "no"),
+        (json!([put, invalid_request]), "maybe"),
     ] {
         let reply = send_batch(&server, requests.clone()).await;
         assert_eq!(reply.status, 409, "{requests}: {reply:?}");

@@ -46,35 +46,42 @@ async fn stored_items_are_read_by_page_bucket_or_key() {
     server.put_text("/v1/tables/raw/items/a", "one").await;
     server.put_text("/v1/tables/raw/items/b", "two").await;
     let all_records = decode_records(&server.get(RAW_COPIES_PATH).await);
-    let [BackupRecord::Item(a, state, set), BackupRecord::Item(b, ..), BackupRecord::End(None)] =
-        &all_records[..]
+    let [
+        BackupRecord::Item(key_a, state_hash, sibling_set),
+        BackupRecord::Item(key_b, ..),
+        BackupRecord::End(None),
+    ] = &all_records[..]
     else {
         panic!("{all_records:?}");
     };
-    assert_eq!(*state, set.hash());
-    let states =
+    assert_eq!(*state_hash, sibling_set.hash());
+    let hash_records =
         decode_records(&server.get(&format!("{RAW_COPIES_PATH}?states=true&segment=1/1")).await);
-    assert_eq!(states[0], BackupRecord::ItemHash(a.clone(), *state));
+    assert_eq!(hash_records[0], BackupRecord::ItemHash(key_a.clone(), *state_hash));
 
     // Filtering by the bucket of item `b` returns only `b`.
-    let (_, partition_key, _) = b.parts();
+    let (_, partition_key, _) = key_b.parts();
     let item_key = ItemKey::new(TableId::from_name("raw", 1), &partition_key, None);
     let bucket_filter =
         BackupRecord::BucketFilter(4096, BTreeSet::from([bucket_of(&item_key, 4096)]));
-    let filtered = decode_records(
+    let filtered_records = decode_records(
         &send_records(&server, Method::POST, RAW_COPIES_PATH, encode_records(&[bucket_filter]))
             .await,
     );
-    assert_eq!(filtered, [all_records[1].clone(), BackupRecord::End(None)]);
+    assert_eq!(filtered_records, [all_records[1].clone(), BackupRecord::End(None)]);
 
     // A lookup by key returns the items in request order.
     let missing_key = ItemKey::new(TableId(0), b"ghost", None);
-    let requested =
-        [missing_key, b.clone()].map(|key| BackupRecord::ItemHash(key, StateHash::EMPTY));
-    let found = decode_records(
-        &send_records(&server, Method::POST, RAW_COPIES_PATH, encode_records(&requested)).await,
+    let requested_records =
+        [missing_key, key_b.clone()].map(|key| BackupRecord::ItemHash(key, StateHash::EMPTY));
+    let found_records = decode_records(
+        &send_records(&server, Method::POST, RAW_COPIES_PATH, encode_records(&requested_records))
+            .await,
     );
-    assert_eq!(found, [requested[0].clone(), all_records[1].clone(), BackupRecord::End(None)]);
+    assert_eq!(
+        found_records,
+        [requested_records[0].clone(), all_records[1].clone(), BackupRecord::End(None)]
+    );
 
     send_records(&server, Method::POST, RAW_COPIES_PATH, b"no such thing".to_vec())
         .await
@@ -91,12 +98,13 @@ async fn restoring_table_accepts_only_restore_writes() {
     let server = serve().await;
     server.put_text("/v1/tables/raw/items/a", "one").await;
     let all_records = encode_records(&decode_records(&server.get(RAW_COPIES_PATH).await));
-    let rejected = send_records(&server, Method::PUT, RAW_COPIES_PATH, all_records.clone()).await;
-    rejected.assert_problem(422, "invalid_table");
+    let rejected_response =
+        send_records(&server, Method::PUT, RAW_COPIES_PATH, all_records.clone()).await;
+    rejected_response.assert_problem(422, "invalid_table");
 
-    let json = [("content-type", "application/json")];
+    let json_headers = [("content-type", "application/json")];
     let restoring = json!({"restoring": "a run", "r": 1, "w": 1}).to_string();
-    assert_eq!(server.put("/v1/tables/back", &json, restoring).await.status, 201);
+    assert_eq!(server.put("/v1/tables/back", &json_headers, restoring).await.status, 201);
     let items_path = "/v1/tables/back/items";
     server.get(&format!("{items_path}/a")).await.assert_problem(503, "not_ready");
     server.get(items_path).await.assert_problem(503, "not_ready");
@@ -104,13 +112,14 @@ async fn restoring_table_accepts_only_restore_writes() {
     let batch = json!({"requests": [{"get": {"table": "back", "partition_key": "a"}}]});
     server.post("/v1/batch", batch.to_string()).await.assert_problem(503, "not_ready");
     for _ in 0..2 {
-        let stored =
+        let restore_response =
             send_records(&server, Method::PUT, "/v1/tables/back/copies", all_records.clone()).await;
-        assert_eq!(stored.status, 204, "{stored:?}");
+        assert_eq!(restore_response.status, 204, "{restore_response:?}");
     }
     let finish_restore = json!({"restoring": null}).to_string();
-    let patched = server.send(Method::PATCH, "/v1/tables/back", &json, finish_restore).await;
-    assert_eq!(patched.status, 200, "{patched:?}");
+    let patch_response =
+        server.send(Method::PATCH, "/v1/tables/back", &json_headers, finish_restore).await;
+    assert_eq!(patch_response.status, 200, "{patch_response:?}");
     let item = server.get(&format!("{items_path}/a")).await;
     assert_eq!(item.status, 200);
     assert_eq!(&item.body[..], b"one");
@@ -126,14 +135,14 @@ async fn copy_into_strict_table_accepts_only_current_run() {
     let all_records = decode_records(&server.get(RAW_COPIES_PATH).await);
     let strict_path = "/v1/tables/firm";
     let settings = json!({"consistency": "strict", "restoring": "copy of raw,1"}).to_string();
-    let json = [("content-type", "application/json")];
-    assert_eq!(server.put(strict_path, &json, settings).await.status, 201);
+    let json_headers = [("content-type", "application/json")];
+    assert_eq!(server.put(strict_path, &json_headers, settings).await.status, 201);
     let copy_records = async |run: &str, records: &[BackupRecord]| {
         let path = format!("{strict_path}/copies?run=copy%20of%20raw%2C{run}&background=false");
         send_records(&server, Method::PUT, &path, encode_records(records)).await
     };
-    let copied = copy_records("1", &all_records[..2]).await;
-    assert_eq!(copied.status, 204, "{copied:?}");
+    let copy_response = copy_records("1", &all_records[..2]).await;
+    assert_eq!(copy_response.status, 204, "{copy_response:?}");
     let BackupRecord::Item(a, ..) = &all_records[0] else {
         panic!("{all_records:?}");
     };
@@ -148,12 +157,14 @@ async fn copy_into_strict_table_accepts_only_current_run() {
     assert!(detail.contains("kinfold table copy raw firm"), "{detail}");
     // Redefining the table, as applications do at startup, must not make a partially copied table
     // available.
-    let defined = server.put(strict_path, &json, r#"{"consistency":"strict"}"#).await;
-    assert_eq!(defined.status, 200, "{defined:?}");
+    let redefine_response =
+        server.put(strict_path, &json_headers, r#"{"consistency":"strict"}"#).await;
+    assert_eq!(redefine_response.status, 200, "{redefine_response:?}");
     let restoring = server.get(&format!("{strict_path}/items/b")).await;
     restoring.assert_problem(503, "not_ready");
-    let patched = server.send(Method::PATCH, strict_path, &json, r#"{"restoring":null}"#).await;
-    assert_eq!(patched.status, 200, "{patched:?}");
+    let patch_response =
+        server.send(Method::PATCH, strict_path, &json_headers, r#"{"restoring":null}"#).await;
+    assert_eq!(patch_response.status, 200, "{patch_response:?}");
     assert_eq!(&*server.get(&format!("{strict_path}/items/b")).await.body, b"two");
     let deleted = server.get(&format!("{strict_path}/items/a")).await;
     deleted.assert_problem(404, "not_found");
@@ -164,24 +175,27 @@ async fn moved_table_rejects_writes_and_names_destination() {
     let server = serve().await;
     let item = "/v1/tables/raw/items/a";
     server.put_text(item, "one").await;
-    let json = [("content-type", "application/json")];
+    let json_headers = [("content-type", "application/json")];
     let patch = async |settings: &'static str| {
-        server.send(Method::PATCH, "/v1/tables/raw", &json, settings).await
+        server.send(Method::PATCH, "/v1/tables/raw", &json_headers, settings).await
     };
     patch(r#"{"moved_to":"raw"}"#).await.assert_problem(422, "invalid_table");
     patch(r#"{"moved_to":"no name"}"#).await.assert_problem(422, "invalid_table");
     let moved = patch(r#"{"moved_to":"firm"}"#).await.json();
     assert_eq!(moved["unconfirmed"], json!([]), "{moved}");
     // Redefining the table does not clear `moved_to`, so writes are still rejected.
-    assert_eq!(server.put("/v1/tables/raw", &json, r#"{"n":1,"r":1,"w":1}"#).await.status, 200);
-    let rejected = server.put(item, &[], "two").await;
-    rejected.assert_problem(503, "moved");
-    assert_eq!(rejected.json()["moved_to"], "firm");
+    assert_eq!(
+        server.put("/v1/tables/raw", &json_headers, r#"{"n":1,"r":1,"w":1}"#).await.status,
+        200
+    );
+    let rejected_response = server.put(item, &[], "two").await;
+    rejected_response.assert_problem(503, "moved");
+    assert_eq!(rejected_response.json()["moved_to"], "firm");
     let put = json!({"put": {"table": "raw", "partition_key": "a", "value": 1}});
     let get = json!({"get": {"table": "raw", "partition_key": "a"}});
     let batch = |requests| json!({ "requests": [requests] }).to_string();
-    let rejected = server.post("/v1/batch", batch(put)).await;
-    rejected.assert_problem(503, "moved");
+    let rejected_response = server.post("/v1/batch", batch(put)).await;
+    rejected_response.assert_problem(503, "moved");
     assert_eq!(server.post("/v1/batch", batch(get)).await.status, 200);
     assert_eq!(&*server.get(item).await.body, b"one");
     assert_eq!(patch(r#"{"moved_to":""}"#).await.status, 200);
@@ -196,23 +210,25 @@ async fn backup_and_restore_are_exempt_from_table_rate_limits() {
         server.put_text(&path, "value").await;
     }
     let all_records = encode_records(&decode_records(&server.get(RAW_COPIES_PATH).await));
-    let json = [("content-type", "application/json")];
+    let json_headers = [("content-type", "application/json")];
     let limits = json!({"reads_per_second": 1, "writes_per_second": 1});
-    let limited = json!({ "limits": limits }).to_string();
+    let limits_body = json!({ "limits": limits }).to_string();
     let path = "/v1/tables/raw";
-    let patched = server.send(Method::PATCH, path, &json, limited).await;
-    assert_eq!(patched.status, 200, "{patched:?}");
+    let patch_response = server.send(Method::PATCH, path, &json_headers, limits_body).await;
+    assert_eq!(patch_response.status, 200, "{patch_response:?}");
     let restoring = json!({"restoring": "a run", "r": 1, "w": 1, "limits": limits}).to_string();
-    let created = server.put("/v1/tables/back", &json, restoring).await;
+    let created = server.put("/v1/tables/back", &json_headers, restoring).await;
     assert_eq!(created.status, 201, "{created:?}");
-    let stored = send_records(&server, Method::PUT, "/v1/tables/back/copies", all_records).await;
-    assert_eq!(stored.status, 204, "{stored:?}");
+    let restore_response =
+        send_records(&server, Method::PUT, "/v1/tables/back/copies", all_records).await;
+    assert_eq!(restore_response.status, 204, "{restore_response:?}");
     let finish_restore = json!({"restoring": null}).to_string();
-    server.send(Method::PATCH, "/v1/tables/back", &json, finish_restore).await;
+    server.send(Method::PATCH, "/v1/tables/back", &json_headers, finish_restore).await;
     for background_path in [RAW_COPIES_PATH, "/v1/tables/raw/items?background=true"] {
         assert_eq!(server.get(background_path).await.status, 200);
     }
-    // Clients still have exactly the full burst capacity: ten seconds at one request per second.
+    // Backup and restore used none of the rate limit, so clients still get the full burst of 10
+    // requests.
     for _ in 0..10 {
         assert_eq!(server.get("/v1/tables/raw/items/0").await.status, 200);
         let put = server.put("/v1/tables/back/items/0", &[], "new").await;

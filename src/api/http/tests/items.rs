@@ -31,8 +31,8 @@ async fn get_returns_value_written_by_put() {
     }
 
     // An empty value without a content type is stored as `application/octet-stream`.
-    let empty = server.put(ITEM_PATH, &[("kinfold-context", &token)], "").await;
-    assert_eq!((empty.status.as_u16(), empty.body.len()), (204, 0));
+    let empty_put_response = server.put(ITEM_PATH, &[("kinfold-context", &token)], "").await;
+    assert_eq!((empty_put_response.status.as_u16(), empty_put_response.body.len()), (204, 0));
     let reply = server.get(ITEM_PATH).await;
     assert_eq!(reply.header("content-type"), "application/octet-stream");
     assert_eq!(reply.body, "");
@@ -102,11 +102,12 @@ async fn concurrent_writes_return_siblings_as_json_or_multipart() {
     );
     assert_eq!(text, expected);
 
-    let rejected = server.get_with_headers(ITEM_PATH, &[("accept", "text/html")]).await;
-    rejected.assert_problem(406, "not_acceptable");
-    assert!(rejected.has_header("kinfold-context"));
+    let rejected_response = server.get_with_headers(ITEM_PATH, &[("accept", "text/html")]).await;
+    rejected_response.assert_problem(406, "not_acceptable");
+    assert!(rejected_response.has_header("kinfold-context"));
 
-    // A write with the causal context of the 300 response replaces all siblings.
+    // The 300 (Multiple Choices) response carries a causal context; a write with that context
+    // replaces all siblings.
     let token = reply.header("kinfold-context").to_owned();
     let reply = server.put(ITEM_PATH, &[("kinfold-context", &token)], "merged").await;
     assert_eq!(reply.status, 204);
@@ -137,26 +138,26 @@ async fn merged_read_names_module_and_siblings_stay_readable() {
     let server = serve().await;
     let path = "/v1/tables/folded/items/k";
     server.put_text(path, "a").await;
-    let before = server.get(path).await;
+    let first_response = server.get(path).await;
     server.put_text(path, "b").await;
     let reply = server.get(path).await;
     assert_eq!((reply.status.as_u16(), &reply.body[..]), (200, &b"a\nb\n"[..]));
     assert_eq!(reply.header("kinfold-siblings"), "2");
     let digest = test_cluster::modules::built_in_modules()[0].1.digest;
     assert_eq!(reply.header("kinfold-reconciler"), format!("lines@{digest}"));
-    assert_ne!(reply.header("etag"), before.header("etag"));
+    assert_ne!(reply.header("etag"), first_response.header("etag"));
 
-    let raw = server.get(&format!("{path}?siblings=true")).await;
-    assert_eq!(raw.status, 200);
-    assert_eq!(raw.json()["siblings"].as_array().unwrap().len(), 2);
-    assert!(raw.has_header("kinfold-context"));
-    let merged = server.get(&format!("{path}?siblings=false")).await;
-    assert_eq!(merged.body, "a\nb\n");
+    let siblings_response = server.get(&format!("{path}?siblings=true")).await;
+    assert_eq!(siblings_response.status, 200);
+    assert_eq!(siblings_response.json()["siblings"].as_array().unwrap().len(), 2);
+    assert!(siblings_response.has_header("kinfold-context"));
+    let merged_response = server.get(&format!("{path}?siblings=false")).await;
+    assert_eq!(merged_response.body, "a\nb\n");
     // With `siblings=true`, a single value is also returned as a sibling list, and a missing item
     // is still a 404.
     server.put_text(ITEM_PATH, "x").await;
-    let raw = server.get(&format!("{ITEM_PATH}?siblings=true")).await;
-    assert_eq!(raw.json()["siblings"].as_array().unwrap().len(), 1);
+    let siblings_response = server.get(&format!("{ITEM_PATH}?siblings=true")).await;
+    assert_eq!(siblings_response.json()["siblings"].as_array().unwrap().len(), 1);
     server.get("/v1/tables/raw/items/absent?siblings=true").await.assert_problem(404, "not_found");
 
     server.put_text(path, "poison").await;
@@ -169,17 +170,17 @@ async fn merged_read_names_module_and_siblings_stay_readable() {
 #[tokio::test]
 async fn delete_leaves_tombstone() {
     let server = serve().await;
-    let absent = server.delete(ITEM_PATH, &[]).await;
-    absent.assert_problem(404, "not_found");
-    assert!(!absent.has_header("kinfold-context"));
-    let absent = server.get(ITEM_PATH).await;
-    absent.assert_problem(404, "not_found");
-    assert!(!absent.has_header("kinfold-context"));
+    let not_found_response = server.delete(ITEM_PATH, &[]).await;
+    not_found_response.assert_problem(404, "not_found");
+    assert!(!not_found_response.has_header("kinfold-context"));
+    let not_found_response = server.get(ITEM_PATH).await;
+    not_found_response.assert_problem(404, "not_found");
+    assert!(!not_found_response.has_header("kinfold-context"));
 
     server.put_text(ITEM_PATH, "x").await;
-    let deleted = server.delete(ITEM_PATH, &[]).await;
-    assert_eq!(deleted.status, 204);
-    assert!(deleted.has_header("kinfold-context"));
+    let delete_response = server.delete(ITEM_PATH, &[]).await;
+    assert_eq!(delete_response.status, 204);
+    assert!(delete_response.has_header("kinfold-context"));
     let after_delete = server.get(ITEM_PATH).await;
     after_delete.assert_problem(404, "not_found");
     let token = after_delete.header("kinfold-context").to_owned();
@@ -187,11 +188,11 @@ async fn delete_leaves_tombstone() {
     assert_eq!((head.status.as_u16(), head.body.len()), (404, 0));
     assert_eq!(head.header("kinfold-context"), token);
     // With `siblings=true`, the response includes tombstones.
-    let raw = server.get(&format!("{ITEM_PATH}?siblings=true")).await;
-    assert_eq!(raw.json()["siblings"][0]["value"], Value::Null);
+    let siblings_response = server.get(&format!("{ITEM_PATH}?siblings=true")).await;
+    assert_eq!(siblings_response.json()["siblings"][0]["value"], Value::Null);
 
-    let recreated = server.put(ITEM_PATH, &[("kinfold-context", &token)], "back").await;
-    assert_eq!(recreated.status, 204);
+    let recreate_response = server.put(ITEM_PATH, &[("kinfold-context", &token)], "back").await;
+    assert_eq!(recreate_response.status, 204);
     assert_eq!(server.get(ITEM_PATH).await.body, "back");
 
     // A delete removes only the siblings that its causal context covers.
@@ -210,9 +211,9 @@ async fn corrupt_or_foreign_context_tokens_are_rejected() {
     let other_table_token = server.put_text("/v1/tables/folded/items/k", "x").await;
     for index in 0..token.len() {
         let other = if token[index..].starts_with('A') { "B" } else { "A" };
-        let mut changed = token.clone();
-        changed.replace_range(index..=index, other);
-        let reply = server.put(ITEM_PATH, &[("kinfold-context", &changed)], "y").await;
+        let mut corrupted_token = token.clone();
+        corrupted_token.replace_range(index..=index, other);
+        let reply = server.put(ITEM_PATH, &[("kinfold-context", &corrupted_token)], "y").await;
         reply.assert_problem(400, "invalid_context");
     }
     for invalid in [&other, &other_table_token, &token[1..], "", "!!!", &"A".repeat(70_000)] {
@@ -234,9 +235,9 @@ async fn corrupt_or_foreign_context_tokens_are_rejected() {
 #[tokio::test]
 async fn prefer_return_representation_returns_written_value() {
     let server = serve().await;
-    let prefer =
+    let prefer_headers =
         [("prefer", "respond-async, Return=\"representation\"; x=y"), ("content-type", "a/b")];
-    let reply = server.put(ITEM_PATH, &prefer, "one").await;
+    let reply = server.put(ITEM_PATH, &prefer_headers, "one").await;
     assert_eq!((reply.status.as_u16(), &reply.body[..]), (200, &b"one"[..]));
     assert_eq!(reply.header("preference-applied"), "return=representation");
     assert_eq!(reply.header("content-type"), "a/b");
@@ -244,20 +245,21 @@ async fn prefer_return_representation_returns_written_value() {
     for name in ["etag", "kinfold-context", "kinfold-siblings"] {
         assert_eq!(reply.header(name), read.header(name));
     }
-    let reply = server.put(ITEM_PATH, &prefer, "two").await;
+    let reply = server.put(ITEM_PATH, &prefer_headers, "two").await;
     assert_eq!(reply.status, 300);
     // A successful write never returns 406, even if `Accept` cannot be satisfied.
-    let unsatisfiable_accept = [prefer[0], ("accept", "image/png, */*;q=0")];
+    let unsatisfiable_accept = [prefer_headers[0], ("accept", "image/png, */*;q=0")];
     assert_eq!(server.put(ITEM_PATH, &unsatisfiable_accept, "two").await.status, 300);
-    let fresh = server.put("/v1/tables/raw/items/fresh", &unsatisfiable_accept, "x").await;
-    assert_eq!(fresh.status, 200);
-    let minimal = server.put(ITEM_PATH, &[("prefer", "return=minimal")], "three").await;
-    assert_eq!(minimal.status, 204);
-    assert!(!minimal.has_header("preference-applied"));
+    let new_item_response =
+        server.put("/v1/tables/raw/items/fresh", &unsatisfiable_accept, "x").await;
+    assert_eq!(new_item_response.status, 200);
+    let minimal_response = server.put(ITEM_PATH, &[("prefer", "return=minimal")], "three").await;
+    assert_eq!(minimal_response.status, 204);
+    assert!(!minimal_response.has_header("preference-applied"));
     // A successful write never returns 404, even if the merge result is a deletion.
     let path = "/v1/tables/folded/items/k";
     server.put_text(path, "x").await;
-    let reply = server.put(path, &prefer, "delete us").await;
+    let reply = server.put(path, &prefer_headers, "delete us").await;
     assert_eq!(reply.status, 204, "{reply:?}");
     assert!(reply.has_header("kinfold-context"));
 }
@@ -267,33 +269,34 @@ async fn etags_support_conditional_reads() {
     let server = serve().await;
     server.put_text(ITEM_PATH, "x").await;
     let etag = server.get(ITEM_PATH).await.header("etag").to_owned();
-    for matching in [&*etag, "*", &format!("\"other\", W/{etag}")] {
-        let reply = server.get_with_headers(ITEM_PATH, &[("if-none-match", matching)]).await;
-        assert_eq!((reply.status.as_u16(), reply.body.len()), (304, 0), "{matching}");
+    for matching_etags in [&*etag, "*", &format!("\"other\", W/{etag}")] {
+        let reply = server.get_with_headers(ITEM_PATH, &[("if-none-match", matching_etags)]).await;
+        assert_eq!((reply.status.as_u16(), reply.body.len()), (304, 0), "{matching_etags}");
         assert_eq!(reply.header("etag"), etag);
         assert!(reply.has_header("kinfold-context"));
     }
     let reply = server.get_with_headers(ITEM_PATH, &[("if-none-match", "\"other\"")]).await;
     assert_eq!(reply.status, 200);
-    let absent =
+    let not_found_response =
         server.get_with_headers("/v1/tables/raw/items/no", &[("if-none-match", "*")]).await;
-    absent.assert_problem(404, "not_found");
-    // Eventual tables reject conditional writes, because they cannot enforce the precondition.
+    not_found_response.assert_problem(404, "not_found");
+    // Eventually consistent tables reject conditional writes, because such tables cannot enforce a
+    // precondition.
     for condition in ["if-match", "if-none-match"] {
         let reply = server.put(ITEM_PATH, &[(condition, "*")], "y").await;
         assert!(reply.assert_problem(400, "bad_request").contains(condition));
     }
-    // The ETag of a CRDT item changes with the module version, because the module computes the
-    // returned value.
+    // The ETag of a CRDT item changes when the table's WASM module is replaced, because the module
+    // computes the returned value.
     let path = "/v1/tables/counters/items/k";
     server.post(&format!("{path}/operations"), "1").await;
-    let before = server.get(path).await.header("etag").to_owned();
-    let not_modified = server.get_with_headers(path, &[("if-none-match", &before)]).await;
+    let original_etag = server.get(path).await.header("etag").to_owned();
+    let not_modified = server.get_with_headers(path, &[("if-none-match", &original_etag)]).await;
     assert_eq!(not_modified.status, 304);
-    let other = server.put("/v1/reconcilers/sum?confirm=sum", &[], "\0asm data type").await;
-    assert_eq!(other.status, 201, "{other:?}");
-    let other = server.get_with_headers(path, &[("if-none-match", &before)]).await;
-    assert_eq!(other.status, 200);
+    let response = server.put("/v1/reconcilers/sum?confirm=sum", &[], "\0asm data type").await;
+    assert_eq!(response.status, 201, "{response:?}");
+    let response = server.get_with_headers(path, &[("if-none-match", &original_etag)]).await;
+    assert_eq!(response.status, 200);
 }
 
 #[test]
@@ -331,7 +334,8 @@ async fn invalid_or_unmet_quorums_and_timeouts_return_errors() {
         let name = query.split('=').next().unwrap();
         assert!(query == "r=%zz" || detail.contains(name), "{query}: {detail}");
     }
-    // `siblings` is only valid on reads.
+    // A write with the `siblings` query parameter is rejected: the parameter is valid only on
+    // reads.
     let reply = server.put(&format!("{ITEM_PATH}?siblings=true"), &[], "x").await;
     reply.assert_problem(400, "bad_request");
 
@@ -378,7 +382,8 @@ async fn sort_key_paths_are_routed_correctly() {
     let item = "/v1/tables/sorted/items/p/s";
     server.put_text(item, "x").await;
     assert_eq!(server.get(item).await.body, "x");
-    // "operations" is a valid sort key. Only a POST treats it as the operations route.
+    // "operations" is a valid sort key. A trailing `/operations` path segment selects the
+    // operations route only for POST.
     server.put_text("/v1/tables/sorted/items/p/operations", "o").await;
     assert_eq!(server.get("/v1/tables/sorted/items/p/operations").await.body, "o");
     let reply = server.post("/v1/tables/sorted/items/p/operations", "{}").await;
@@ -386,7 +391,7 @@ async fn sort_key_paths_are_routed_correctly() {
     let reply = server.post(&format!("{item}/operations"), "{}").await;
     reply.assert_problem(405, "method_not_allowed");
 
-    // Without a sort key, the path is a read-only range query.
+    // Without a sort key, the URL addresses a range query: GET succeeds and PUT is rejected.
     let path = "/v1/tables/sorted/items/p";
     assert_eq!(server.get(path).await.status, 200);
     server.put(path, &[], "x").await.assert_problem(400, "bad_request");
@@ -406,8 +411,8 @@ async fn write_over_max_siblings_is_rejected() {
     let path = "/v1/tables/few/items/k";
     server.put_text(path, "1").await;
     server.put_text(path, "2").await;
-    let rejected = server.put(path, &[], "3").await;
-    rejected.assert_problem(409, "too_many_siblings");
+    let rejected_response = server.put(path, &[], "3").await;
+    rejected_response.assert_problem(409, "too_many_siblings");
     let read = server.get(path).await;
     let context_header = [("kinfold-context", read.header("kinfold-context"))];
     assert_eq!(server.put(path, &context_header, "mended").await.status, 204);
@@ -418,15 +423,15 @@ async fn write_over_max_siblings_is_rejected() {
 async fn identical_siblings_read_as_one_value() {
     let server = serve().await;
     server.put_text(ITEM_PATH, "same").await;
-    let second = server.put_text(ITEM_PATH, "same").await;
+    let second_token = server.put_text(ITEM_PATH, "same").await;
     let read = server.get(ITEM_PATH).await;
     assert_eq!((read.status.as_u16(), &read.body[..]), (200, &b"same"[..]));
     assert_eq!(read.header("kinfold-siblings"), "2");
-    // A delete removes the siblings that its causal context covers: first one of the two, then the
-    // other.
-    for (token, expected_status) in [(&*second, 300), (read.header("kinfold-context"), 404)] {
-        let deleted = server.delete(ITEM_PATH, &[("kinfold-context", token)]).await;
-        assert_eq!(deleted.status, 204);
+    // A delete removes only the siblings that its causal context covers. The first token covers one
+    // of the two siblings, the second token both.
+    for (token, expected_status) in [(&*second_token, 300), (read.header("kinfold-context"), 404)] {
+        let delete_response = server.delete(ITEM_PATH, &[("kinfold-context", token)]).await;
+        assert_eq!(delete_response.status, 204);
         assert_eq!(server.get(ITEM_PATH).await.status, expected_status);
     }
     // Identical bytes with different content types are distinct values.
@@ -448,9 +453,9 @@ async fn unknown_tables_paths_and_methods_are_rejected() {
     reply.assert_problem(405, "method_not_allowed");
     assert_eq!(reply.header("allow"), "GET, HEAD, PUT, DELETE");
     server.put_text(ITEM_PATH, "x").await;
-    let unacceptable =
+    let not_acceptable_response =
         server.get_with_headers(ITEM_PATH, &[("accept", "text/plain;q=0, */*")]).await;
-    unacceptable.assert_problem(406, "not_acceptable");
+    not_acceptable_response.assert_problem(406, "not_acceptable");
     let other = server.get_with_headers(ITEM_PATH, &[("accept", "application/json")]).await;
     assert_eq!((other.status.as_u16(), &other.body[..]), (200, &b"x"[..]));
 }

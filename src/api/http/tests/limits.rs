@@ -96,8 +96,8 @@ async fn rejected_expect_continue_closes_connection() {
     );
     let (mut stream, text) = send_raw(&server, request.as_bytes(), "bad_request").await;
     assert!(text.starts_with("HTTP/1.1 400"), "{text}");
-    // The server cannot know whether these bytes are the request body or the next request, so it
-    // must not respond to them.
+    // Send more bytes and expect no response: the server cannot know whether they are the rejected
+    // request's body or a new request.
     let _ =
         stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2).as_slice()).await;
     let mut rest = Vec::new();
@@ -225,17 +225,17 @@ async fn malformed_http_gets_error_response() {
 #[tokio::test]
 async fn only_large_item_reads_wait_for_memory_permit() {
     let server = serve().await;
-    let json = [("content-type", "application/json")];
+    let json_headers = [("content-type", "application/json")];
     let limit = r#"{"max_value_bytes": "4MiB"}"#;
     for table in ["raw", "folded", "sorted"] {
         let path = format!("/v1/tables/{table}");
-        let patched = server.send(Method::PATCH, &path, &json, limit).await;
-        assert_eq!(patched.status, 200, "{patched:?}");
+        let patch_response = server.send(Method::PATCH, &path, &json_headers, limit).await;
+        assert_eq!(patch_response.status, 200, "{patch_response:?}");
     }
     server.put("/v1/reconcilers/adds", &[], "\0asm data type").await;
     let table = r#"{"reconciler": "adds", "r": 1, "w": 1, "max_value_bytes": "4MiB"}"#;
-    let created = server.put("/v1/tables/sets", &json, table).await;
-    assert_eq!(created.status, 201, "{created:?}");
+    let create_response = server.put("/v1/tables/sets", &json_headers, table).await;
+    assert_eq!(create_response.status, 201, "{create_response:?}");
     let operations_path = "/v1/tables/sets/items/k/operations";
     let value = Bytes::from(vec![b'v'; 2 << 20]);
     let batch = r#"{"requests":[{"get":{"table":"raw","partition_key":"k"}},
@@ -252,7 +252,7 @@ async fn only_large_item_reads_wait_for_memory_permit() {
         "/v1/tables/sorted/items/p",
     ];
     for path in reads {
-        // Each read releases its memory permit, so the next one can proceed.
+        // Large reads succeed one after another, because each read releases its memory permit.
         assert_eq!(server.get(path).await.status, 200, "{path}");
     }
     let permit = server.limiter.large_item_budget.reserve(u64::from(u32::MAX), &mut 60_000).await;
@@ -271,7 +271,7 @@ async fn only_large_item_reads_wait_for_memory_permit() {
         reply.assert_problem(503, "overloaded");
     }
     let batch_response =
-        server.send(Method::POST, "/v1/batch?timeout_ms=200", &json, batch).await.json();
+        server.send(Method::POST, "/v1/batch?timeout_ms=200", &json_headers, batch).await.json();
     let statuses = [0, 1].map(|index| batch_response["answers"][index]["status"].clone());
     assert_eq!(statuses, [503, 404], "{batch_response}");
     // Blind writes and reads of small items need no memory permit.

@@ -52,7 +52,7 @@ async fn listed_item_matches_get_response() {
     let headers = [("content-type", "application/json; charset=utf-8")];
     let big_number = "{\"n\": 12345678901234567890.10}\n";
     assert_eq!(server.put(path, &headers, big_number).await.status, 204);
-    let single = server.get(path).await;
+    let get_response = server.get(path).await;
     let page = server.get("/v1/tables/sorted/items/alice").await;
     let text = String::from_utf8(page.body.to_vec()).unwrap();
     assert!(text.contains("{\"n\": 12345678901234567890.10}"), "{text}");
@@ -60,9 +60,9 @@ async fn listed_item_matches_get_response() {
     assert_eq!(item["partition_key"], "alice");
     assert_eq!(item["sort_key_base64"], "AP8=");
     assert_eq!(item.get("sort_key"), None);
-    assert_eq!(item["etag"], single.header("etag"));
-    assert_eq!(item["context"], single.header("kinfold-context"));
-    assert_eq!(item["content_type"], single.header("content-type"));
+    assert_eq!(item["etag"], get_response.header("etag"));
+    assert_eq!(item["context"], get_response.header("kinfold-context"));
+    assert_eq!(item["content_type"], get_response.header("content-type"));
     assert_eq!(item["siblings"], 1);
     assert!(item["written_at"].as_str().unwrap().starts_with("2023-"));
     let keys_only = server.get("/v1/tables/sorted/items/alice?keys_only=true").await.json();
@@ -83,14 +83,14 @@ async fn conflicts_and_deletions_do_not_fail_scan() {
     assert_eq!(items.len(), 2, "{page}");
     let find = |key: &str| items.iter().find(|item| item["partition_key"] == key).unwrap();
     assert_eq!(find("ok")["value"], "1");
-    let conflicted = find("torn");
-    assert_eq!(conflicted["conflict"].as_array().unwrap().len(), 2);
-    assert_eq!(conflicted["siblings"], 2);
-    assert!(conflicted["reason"].as_str().unwrap().starts_with("trap"));
-    assert_eq!(conflicted.get("value"), None);
-    let raw = server.get("/v1/tables/folded/items?siblings=true").await;
-    let raw = raw.json();
-    for item in raw["items"].as_array().unwrap() {
+    let conflicted_item = find("torn");
+    assert_eq!(conflicted_item["conflict"].as_array().unwrap().len(), 2);
+    assert_eq!(conflicted_item["siblings"], 2);
+    assert!(conflicted_item["reason"].as_str().unwrap().starts_with("trap"));
+    assert_eq!(conflicted_item.get("value"), None);
+    let siblings_page = server.get("/v1/tables/folded/items?siblings=true").await;
+    let siblings_page = siblings_page.json();
+    for item in siblings_page["items"].as_array().unwrap() {
         let first = &item["conflict"][0];
         assert!(first["dot"].is_string() && first["written_at"].is_string());
         assert!(first["value"].is_string(), "{first}");
@@ -117,13 +117,13 @@ async fn cursor_resumes_only_the_query_that_issued_it() {
         let reply = server.get(&format!("{other}cursor={cursor}")).await;
         reply.assert_problem(400, "invalid_cursor");
     }
-    let bogus = server.get("/v1/tables/sorted/items?cursor=None").await;
-    bogus.assert_problem(400, "invalid_cursor");
+    let bad_cursor_response = server.get("/v1/tables/sorted/items?cursor=None").await;
+    bad_cursor_response.assert_problem(400, "invalid_cursor");
     // Dropping and recreating a table invalidates its cursors.
-    let dropped = server.delete("/v1/tables/sorted?confirm=sorted", &[]).await;
-    assert!(dropped.status.is_success(), "{dropped:?}");
-    let created = server.put("/v1/tables/sorted", &[], "{\"sort_keys\":true}").await;
-    assert!(created.status.is_success(), "{created:?}");
+    let drop_response = server.delete("/v1/tables/sorted?confirm=sorted", &[]).await;
+    assert!(drop_response.status.is_success(), "{drop_response:?}");
+    let create_response = server.put("/v1/tables/sorted", &[], "{\"sort_keys\":true}").await;
+    assert!(create_response.status.is_success(), "{create_response:?}");
     let reply = server.get(&format!("{list_path}&cursor={cursor}")).await;
     reply.assert_problem(400, "invalid_cursor");
 }
@@ -131,19 +131,19 @@ async fn cursor_resumes_only_the_query_that_issued_it() {
 #[tokio::test]
 async fn scan_segments_cover_each_item_exactly_once() {
     let server = serve().await;
-    let mut written = BTreeSet::new();
+    let mut written_keys = BTreeSet::new();
     for number in 0..40 {
         server.put_text(&format!("/v1/tables/raw/items/k{number}"), "x").await;
-        written.insert(format!("k{number}"));
+        written_keys.insert(format!("k{number}"));
     }
-    let mut seen = Vec::new();
+    let mut scanned_keys = Vec::new();
     for segment in 1..=7 {
         let mut cursor = String::new();
         loop {
             let path = format!("/v1/tables/raw/items?segment={segment}/7&limit=2&cursor={cursor}");
             let page = server.get(&path).await.json();
             for item in page["items"].as_array().unwrap() {
-                seen.push(item["partition_key"].as_str().unwrap().to_owned());
+                scanned_keys.push(item["partition_key"].as_str().unwrap().to_owned());
             }
             match page["cursor"].as_str() {
                 Some(next) => cursor = next.to_owned(),
@@ -151,8 +151,8 @@ async fn scan_segments_cover_each_item_exactly_once() {
             }
         }
     }
-    assert_eq!(seen.len(), 40);
-    assert_eq!(seen.into_iter().collect::<BTreeSet<_>>(), written);
+    assert_eq!(scanned_keys.len(), 40);
+    assert_eq!(scanned_keys.into_iter().collect::<BTreeSet<_>>(), written_keys);
 }
 
 #[tokio::test]
@@ -213,8 +213,8 @@ async fn invalid_scan_requests_are_rejected() {
     server.get("/v1/tables/none/items").await.assert_problem(404, "no_such_table");
     let accept = [("accept", "text/html")];
     server.get_with_headers(list_path, &accept).await.assert_problem(406, "not_acceptable");
-    let posted = server.post("/v1/tables/raw/items", "{}").await;
-    posted.assert_problem(405, "method_not_allowed");
+    let post_response = server.post("/v1/tables/raw/items", "{}").await;
+    post_response.assert_problem(405, "method_not_allowed");
     server.put(list_path, &[], "x").await.assert_problem(400, "bad_request");
     // The cluster has one node, so `r=2` cannot be met.
     let quorum_two_path = format!("{list_path}?r=2");

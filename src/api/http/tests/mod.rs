@@ -69,8 +69,8 @@ impl TestResponse {
         serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("no JSON: {self:?}"))
     }
 
-    /// Asserts that the response is a well-formed problem+json error with this status and code.
-    /// Returns its detail.
+    /// Asserts that the response is a well-formed problem+json error with the given status and
+    /// code. Returns the error's `detail` field.
     fn assert_problem(&self, status: u16, code: &str) -> String {
         assert_eq!(self.status, status, "{self:?}");
         assert_eq!(self.header("content-type"), "application/problem+json");
@@ -85,9 +85,9 @@ impl TestResponse {
     }
 }
 
-fn api(cluster: &TestCluster, clock: &ManualClock, peer: PeerHandler) -> Api {
+fn build_api(cluster: &TestCluster, clock: &ManualClock, peer_handler: PeerHandler) -> Api {
     let clock = Arc::new(clock.clone());
-    Api::new(cluster.nodes[0].clone(), cluster.metrics.clone(), clock, peer)
+    Api::new(cluster.nodes[0].clone(), cluster.metrics.clone(), clock, peer_handler)
 }
 
 async fn serve() -> TestServer {
@@ -111,7 +111,7 @@ async fn serve_cluster(cluster: TestCluster, access_control: AccessControl) -> T
             response
         })
     });
-    let api = Arc::new(api(&cluster, &clock, peer).with_access_control(access_control));
+    let api = Arc::new(build_api(&cluster, &clock, peer).with_access_control(access_control));
     let limiter = api.limiter().clone();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -197,37 +197,42 @@ impl TestServer {
 async fn large_responses_count_against_limit_until_dropped() {
     let clock = ManualClock::default();
     let cluster = TestCluster::start_isolated(&["a"]);
-    let api = api(&cluster, &clock, Box::new(|_| unreachable!()));
-    let small = Response::new(Full::new(Bytes::from("small")));
-    let large = Bytes::from(vec![0; MAX_IN_FLIGHT_BYTES as usize]);
-    let large = Response::new(Full::new(large));
-    let large =
-        dispatch::track_response_bytes(&api.limiter, large, MemoryReservation::default()).await;
+    let api = build_api(&cluster, &clock, Box::new(|_| unreachable!()));
+    let small_response = Response::new(Full::new(Bytes::from("small")));
+    let large_response = Bytes::from(vec![0; MAX_IN_FLIGHT_BYTES as usize]);
+    let large_response = Response::new(Full::new(large_response));
+    let large_response =
+        dispatch::track_response_bytes(&api.limiter, large_response, MemoryReservation::default())
+            .await;
     assert!(api.limiter().is_full());
-    let small =
-        dispatch::track_response_bytes(&api.limiter, small, MemoryReservation::default()).await;
-    drop(large);
+    let small_response =
+        dispatch::track_response_bytes(&api.limiter, small_response, MemoryReservation::default())
+            .await;
+    drop(large_response);
     assert!(!api.limiter().is_full());
-    assert_eq!(small.into_body().size_hint().exact(), Some(5));
+    assert_eq!(small_response.into_body().size_hint().exact(), Some(5));
 }
 
 #[tokio::test]
 async fn client_and_background_limiters_are_independent() {
     let clock = ManualClock::default();
     let cluster = TestCluster::start_isolated(&["a"]);
-    let api = api(&cluster, &clock, Box::new(|_| unreachable!()));
-    let (clients, background) = (&api.limiter, &api.background_limiter);
-    for (full, other) in [(clients, background), (background, clients)] {
-        let tracked = full.track_bytes(Bytes::from(vec![0; MAX_IN_FLIGHT_BYTES as usize]));
-        assert!(full.try_acquire().is_err());
-        assert!(other.try_acquire().is_ok());
-        drop(tracked);
+    let api = build_api(&cluster, &clock, Box::new(|_| unreachable!()));
+    let (client_limiter, background_limiter) = (&api.limiter, &api.background_limiter);
+    for (full_limiter, other_limiter) in
+        [(client_limiter, background_limiter), (background_limiter, client_limiter)]
+    {
+        let tracked_bytes =
+            full_limiter.track_bytes(Bytes::from(vec![0; MAX_IN_FLIGHT_BYTES as usize]));
+        assert!(full_limiter.try_acquire().is_err());
+        assert!(other_limiter.try_acquire().is_ok());
+        drop(tracked_bytes);
     }
 }
 
 #[test]
 fn api_and_metrics_are_send_and_sync() {
-    // Both types are shared between concurrent tasks.
+    // `Metrics` and `Api` must be `Send + Sync`, because concurrent tasks share them.
     fn assert_send_sync<T: Send + Sync>() {}
     assert_send_sync::<Metrics>();
     assert_send_sync::<Api>();

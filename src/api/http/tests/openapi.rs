@@ -10,29 +10,30 @@ use crate::openapi::document;
 
 const ITEM_PATH: &str = "/v1/tables/{table}/items/{partition_key}";
 
-/// Routes omitted from the OpenAPI document: AWS documents the DynamoDB API, and history records
-/// are only for backups.
+/// Routes omitted from the OpenAPI document: `/` is the DynamoDB API, which AWS documents, and
+/// `/records` serves change history only to backups.
 const UNDOCUMENTED_PATHS: [&str; 2] = ["/", "/v1/tables/{table}/records"];
 
 #[test]
 fn every_path_is_described_with_its_methods() {
     let document = document();
     let paths = document["paths"].as_object().expect("paths");
-    let mut published = BTreeSet::new();
+    let mut published_paths = BTreeSet::new();
     for endpoint in Endpoint::ALL {
-        let allowed = endpoint.methods.to_lowercase();
-        let allowed: BTreeSet<&str> = allowed.split(", ").collect();
-        let mut described = BTreeSet::new();
+        let allowed_methods = endpoint.methods.to_lowercase();
+        let allowed_methods: BTreeSet<&str> = allowed_methods.split(", ").collect();
+        let mut documented_methods = BTreeSet::new();
         for (path, _) in endpoint.paths.iter().filter(|(_, text)| !text.is_empty()) {
             let methods = paths[*path].as_object().expect("methods").keys();
-            described.extend(methods.map(String::as_str).filter(|key| *key != "parameters"));
-            published.insert(*path);
+            documented_methods
+                .extend(methods.map(String::as_str).filter(|key| *key != "parameters"));
+            published_paths.insert(*path);
         }
         if !endpoint.is_peer() && !UNDOCUMENTED_PATHS.contains(&endpoint.paths[0].0) {
-            assert_eq!(described, allowed, "{:?}", endpoint.paths[0].0);
+            assert_eq!(documented_methods, allowed_methods, "{:?}", endpoint.paths[0].0);
         }
     }
-    assert_eq!(published, paths.keys().map(String::as_str).collect());
+    assert_eq!(published_paths, paths.keys().map(String::as_str).collect());
 }
 
 /// Recursively collects the target of every `$ref` in `value`.

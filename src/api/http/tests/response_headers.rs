@@ -8,9 +8,9 @@ const ITEM_PATH: &str = "/v1/tables/raw/items/k";
 async fn responses_set_cache_control() {
     let server = serve().await;
     server.put_text(ITEM_PATH, "x").await;
-    let fresh = server.get(ITEM_PATH).await;
-    assert_eq!(fresh.header("cache-control"), "no-cache");
-    let conditional_headers = [("if-none-match", fresh.header("etag"))];
+    let first_response = server.get(ITEM_PATH).await;
+    assert_eq!(first_response.header("cache-control"), "no-cache");
+    let conditional_headers = [("if-none-match", first_response.header("etag"))];
     let not_modified = server.get_with_headers(ITEM_PATH, &conditional_headers).await;
     assert_eq!(
         (not_modified.status.as_u16(), not_modified.header("cache-control")),
@@ -30,15 +30,18 @@ async fn responses_set_cache_control() {
 async fn untrusted_content_is_sandboxed() {
     let server = serve().await;
     let page = "<script>fetch('/v1/tables/raw', {method: 'DELETE'})</script>";
-    let html = [("content-type", "text/html")];
-    server.put(ITEM_PATH, &html, page).await;
-    let stored = server.get(ITEM_PATH).await;
-    assert_eq!((stored.header("content-type"), &*stored.body), ("text/html", page.as_bytes()));
-    let headers = [("prefer", "return=representation"), html[0]];
-    let written = server.put("/v1/tables/raw/items/shown", &headers, page).await;
-    assert_eq!((written.status.as_u16(), &*written.body), (200, page.as_bytes()));
-    let mut responses = vec![stored, written];
-    server.put(ITEM_PATH, &html, "<b>beside it</b>").await;
+    let html_headers = [("content-type", "text/html")];
+    server.put(ITEM_PATH, &html_headers, page).await;
+    let get_response = server.get(ITEM_PATH).await;
+    assert_eq!(
+        (get_response.header("content-type"), &*get_response.body),
+        ("text/html", page.as_bytes())
+    );
+    let headers = [("prefer", "return=representation"), html_headers[0]];
+    let put_response = server.put("/v1/tables/raw/items/shown", &headers, page).await;
+    assert_eq!((put_response.status.as_u16(), &*put_response.body), (200, page.as_bytes()));
+    let mut responses = vec![get_response, put_response];
+    server.put(ITEM_PATH, &html_headers, "<b>beside it</b>").await;
     for (path, status) in [
         (ITEM_PATH, 300),
         ("/v1/tables/raw/items/k?siblings=true", 200),
@@ -55,7 +58,8 @@ async fn untrusted_content_is_sandboxed() {
         responses.push(response);
     }
     for response in responses {
-        // JSON needs no content security policy, because browsers render it as text.
+        // Skip the sandbox check for JSON responses: browsers render JSON as text and run no
+        // scripts in it.
         if !response.header("content-type").ends_with("json") {
             let policy = response.header("content-security-policy");
             let is_sandboxed = policy.contains("sandbox") && !policy.contains("allow-");
@@ -75,10 +79,11 @@ async fn misspelled_header_gets_warning() {
     let reply = server.put(ITEM_PATH, &[("kinfold-contxt", &token)], "two").await;
     assert_eq!(reply.status, 204);
     assert!(reply.header("kinfold-warning").contains("Kinfold-Context"));
-    // Some clients echo response headers in their next request. That causes no warning.
-    let echoed = [("kinfold-siblings", "1"), ("kinfold-context", &token)];
-    assert!(!server.put(ITEM_PATH, &echoed, "three").await.has_header("kinfold-warning"));
-    // The `Kinfold-*` headers of peer connections cause no warning.
+    // A client may echo `Kinfold-*` response headers in its next request without getting a
+    // misspelled-header warning.
+    let echoed_headers = [("kinfold-siblings", "1"), ("kinfold-context", &token)];
+    assert!(!server.put(ITEM_PATH, &echoed_headers, "three").await.has_header("kinfold-warning"));
+    // The `Kinfold-*` headers that peer nodes send do not trigger the misspelled-header warning.
     let peer = server.get_with_headers("/internal/v1/peer", &[("kinfold-node", "b")]).await;
     assert!(peer.body == "peer" && !peer.has_header("kinfold-warning"));
 }

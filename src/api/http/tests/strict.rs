@@ -18,8 +18,8 @@ const ITEM_PATH: &str = "/v1/tables/locks/items/k";
 
 async fn serve_strict_table() -> TestServer {
     let server = serve().await;
-    let created = server.put(TABLE_PATH, &[], r#"{"consistency":"strict"}"#).await;
-    assert_eq!(created.status, 201, "{created:?}");
+    let create_response = server.put(TABLE_PATH, &[], r#"{"consistency":"strict"}"#).await;
+    assert_eq!(create_response.status, 201, "{create_response:?}");
     server
 }
 
@@ -42,9 +42,9 @@ async fn every_successful_write_increases_version() {
     let second = server.put(ITEM_PATH, &prefer, "b").await;
     assert_eq!((second.status.as_u16(), &*second.body), (200, &b"b"[..]));
     assert_eq!(second.header("preference-applied"), "return=representation");
-    let deleted = server.delete(ITEM_PATH, &[]).await;
-    assert_eq!(deleted.status, 204);
-    let versions = [&first, &second, &deleted].map(|reply| {
+    let delete_response = server.delete(ITEM_PATH, &[]).await;
+    assert_eq!(delete_response.status, 204);
+    let versions = [&first, &second, &delete_response].map(|reply| {
         let version = reply.header("kinfold-version");
         version.parse::<u64>().expect("a whole number")
     });
@@ -62,52 +62,54 @@ async fn every_successful_write_increases_version() {
 async fn failed_precondition_changes_nothing_and_returns_current_version() {
     let server = serve_strict_table().await;
     let if_absent = [("if-none-match", "*")];
-    let created = server.put(ITEM_PATH, &if_absent, "\"a\"").await;
-    assert_eq!(created.status, 204);
-    let rejected = server.put(ITEM_PATH, &if_absent, "b").await;
-    rejected.assert_problem(412, "precondition_failed");
-    assert_eq!(rejected.json()["stored"], "no");
-    assert!(rejected.json().get("item").is_none());
-    assert_eq!(version_headers(&rejected), version_headers(&created));
-    let etag = created.header("etag").to_owned();
+    let create_response = server.put(ITEM_PATH, &if_absent, "\"a\"").await;
+    assert_eq!(create_response.status, 204);
+    let rejected_response = server.put(ITEM_PATH, &if_absent, "b").await;
+    rejected_response.assert_problem(412, "precondition_failed");
+    assert_eq!(rejected_response.json()["stored"], "no");
+    assert!(rejected_response.json().get("item").is_none());
+    assert_eq!(version_headers(&rejected_response), version_headers(&create_response));
+    let etag = create_response.header("etag").to_owned();
     let json = [("if-match", &*etag), ("content-type", "application/json")];
     let next = server.put(ITEM_PATH, &json, "{\"n\":1.50}").await;
     assert_eq!(next.status, 204, "{next:?}");
     let headers = [("if-match", &*etag), ("prefer", "return=representation")];
-    let outdated = server.put(ITEM_PATH, &headers, "c").await;
-    outdated.assert_problem(412, "precondition_failed");
-    let text = String::from_utf8_lossy(&outdated.body).into_owned();
+    let stale_write_response = server.put(ITEM_PATH, &headers, "c").await;
+    stale_write_response.assert_problem(412, "precondition_failed");
+    let text = String::from_utf8_lossy(&stale_write_response.body).into_owned();
     assert!(text.contains("\"value\":{\"n\":1.50}"), "{text}");
-    let item = &outdated.json()["item"];
+    let item = &stale_write_response.json()["item"];
     assert_eq!(item["etag"], next.header("etag"));
     assert_eq!(item["version"].to_string(), next.header("kinfold-version"));
     assert_eq!(item["partition_key"], "k");
     for path in [ITEM_PATH, "/v1/tables/locks/items/other"] {
-        let rejected = server.delete(path, &[("if-match", &etag)]).await;
-        rejected.assert_problem(412, "precondition_failed");
+        let rejected_response = server.delete(path, &[("if-match", &etag)]).await;
+        rejected_response.assert_problem(412, "precondition_failed");
     }
     let missing = "/v1/tables/locks/items/nothing";
-    let rejected = server.put(missing, &[("if-match", "*")], "x").await;
-    rejected.assert_problem(412, "precondition_failed");
-    assert!(!rejected.has_header("etag") && !rejected.has_header("kinfold-version"));
+    let rejected_response = server.put(missing, &[("if-match", "*")], "x").await;
+    rejected_response.assert_problem(412, "precondition_failed");
+    assert!(
+        !rejected_response.has_header("etag") && !rejected_response.has_header("kinfold-version")
+    );
     assert_eq!(server.delete(ITEM_PATH, &[("if-match", "*")]).await.status, 204);
 }
 
 #[tokio::test]
 async fn conditional_headers_handle_weak_unquoted_and_multiple_etags() {
     let server = serve_strict_table().await;
-    let written = server.put(ITEM_PATH, &[], "a").await;
-    let etag = written.header("etag").to_owned();
-    let weak = format!("W/{etag}");
-    let rejected = server.put(ITEM_PATH, &[("if-match", &weak)], "b").await;
-    let detail = rejected.assert_problem(412, "precondition_failed");
+    let put_response = server.put(ITEM_PATH, &[], "a").await;
+    let etag = put_response.header("etag").to_owned();
+    let weak_etag = format!("W/{etag}");
+    let rejected_response = server.put(ITEM_PATH, &[("if-match", &weak_etag)], "b").await;
+    let detail = rejected_response.assert_problem(412, "precondition_failed");
     assert!(detail.contains("weak tag"), "{detail}");
-    let etag_list = format!("\"of another\", {weak}, {etag}");
-    let written = server.put(ITEM_PATH, &[("if-match", &etag_list)], "b").await;
-    assert_eq!(written.status, 204, "{written:?}");
-    let unquoted = written.header("etag").trim_matches('"').to_owned();
-    let written = server.put(ITEM_PATH, &[("if-match", &unquoted)], "c").await;
-    assert_eq!(written.status, 204, "{written:?}");
+    let etag_list = format!("\"of another\", {weak_etag}, {etag}");
+    let put_response = server.put(ITEM_PATH, &[("if-match", &etag_list)], "b").await;
+    assert_eq!(put_response.status, 204, "{put_response:?}");
+    let unquoted_etag = put_response.header("etag").trim_matches('"').to_owned();
+    let put_response = server.put(ITEM_PATH, &[("if-match", &unquoted_etag)], "c").await;
+    assert_eq!(put_response.status, 204, "{put_response:?}");
     for (name, value) in [
         ("if-match", "bare"),
         ("if-match", ""),
@@ -115,10 +117,10 @@ async fn conditional_headers_handle_weak_unquoted_and_multiple_etags() {
         ("if-none-match", "\"*\""),
         ("if-unmodified-since", "Thu, 31 Dec 2026 12:00:00 GMT"),
     ] {
-        let rejected = server.put(ITEM_PATH, &[(name, value)], "d").await;
-        rejected.assert_problem(400, "bad_request");
+        let rejected_response = server.put(ITEM_PATH, &[(name, value)], "d").await;
+        rejected_response.assert_problem(400, "bad_request");
     }
-    let current_etag = written.header("etag").to_owned();
+    let current_etag = put_response.header("etag").to_owned();
     for (name, value, status) in [
         ("if-none-match", &*current_etag, 304),
         ("if-none-match", "*", 304),
@@ -138,24 +140,27 @@ async fn write_with_context_is_compare_and_swap() {
     let missing = server.get(ITEM_PATH).await;
     missing.assert_problem(404, "not_found");
     let absent_context = missing.header("kinfold-context").to_owned();
-    let created = server.put(ITEM_PATH, &[("kinfold-context", &absent_context)], "a").await;
-    assert_eq!(created.status, 204, "{created:?}");
-    let raced = server.put(ITEM_PATH, &[("kinfold-context", &absent_context)], "b").await;
-    raced.assert_problem(412, "precondition_failed");
+    let create_response = server.put(ITEM_PATH, &[("kinfold-context", &absent_context)], "a").await;
+    assert_eq!(create_response.status, 204, "{create_response:?}");
+    let losing_write_response =
+        server.put(ITEM_PATH, &[("kinfold-context", &absent_context)], "b").await;
+    losing_write_response.assert_problem(412, "precondition_failed");
     let read_context = server.get(ITEM_PATH).await.header("kinfold-context").to_owned();
     let next = server.put(ITEM_PATH, &[("kinfold-context", &read_context)], "c").await;
     assert_eq!(next.status, 204);
-    let outdated = server.delete(ITEM_PATH, &[("kinfold-context", &read_context)]).await;
-    outdated.assert_problem(412, "precondition_failed");
-    let current_context = outdated.header("kinfold-context").to_owned();
-    let deleted = server.delete(ITEM_PATH, &[("kinfold-context", &current_context)]).await;
-    assert_eq!(deleted.status, 204);
-    let deleted_context = deleted.header("kinfold-context").to_owned();
-    let recreated = server.put(ITEM_PATH, &[("kinfold-context", &deleted_context)], "d").await;
-    assert_eq!(recreated.status, 204);
+    let stale_write_response =
+        server.delete(ITEM_PATH, &[("kinfold-context", &read_context)]).await;
+    stale_write_response.assert_problem(412, "precondition_failed");
+    let current_context = stale_write_response.header("kinfold-context").to_owned();
+    let delete_response = server.delete(ITEM_PATH, &[("kinfold-context", &current_context)]).await;
+    assert_eq!(delete_response.status, 204);
+    let deleted_context = delete_response.header("kinfold-context").to_owned();
+    let recreate_response =
+        server.put(ITEM_PATH, &[("kinfold-context", &deleted_context)], "d").await;
+    assert_eq!(recreate_response.status, 204);
     let other = "/v1/tables/locks/items/other";
-    let rejected = server.put(other, &[("kinfold-context", &deleted_context)], "d").await;
-    rejected.assert_problem(400, "invalid_context");
+    let rejected_response = server.put(other, &[("kinfold-context", &deleted_context)], "d").await;
+    rejected_response.assert_problem(400, "invalid_context");
 }
 
 #[tokio::test]
@@ -167,23 +172,26 @@ async fn retried_write_returns_original_response() {
     };
     let first = server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-attempt", "1")]), "a").await;
     server.put(ITEM_PATH, &[], "b").await;
-    let retried =
+    let retry_response =
         server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-attempt", "2")]), "a").await;
     assert_eq!(
-        (retried.status, version_headers(&retried)),
+        (retry_response.status, version_headers(&retry_response)),
         (first.status, version_headers(&first))
     );
     assert_eq!(server.get(ITEM_PATH).await.body, "b");
-    let reused = server.put(ITEM_PATH, &idempotency_headers(&[]), "c").await;
-    reused.assert_problem(422, "idempotency_key_reused");
-    let reused = server.put(ITEM_PATH, &idempotency_headers(&[("if-match", "*")]), "a").await;
-    reused.assert_problem(422, "idempotency_key_reused");
-    let sent = "2026-12-31T12:00:00Z";
-    let reply = server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-sent", sent)]), "a").await;
+    let reused_key_response = server.put(ITEM_PATH, &idempotency_headers(&[]), "c").await;
+    reused_key_response.assert_problem(422, "idempotency_key_reused");
+    let reused_key_response =
+        server.put(ITEM_PATH, &idempotency_headers(&[("if-match", "*")]), "a").await;
+    reused_key_response.assert_problem(422, "idempotency_key_reused");
+    let sent_at = "2026-12-31T12:00:00Z";
+    let reply =
+        server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-sent", sent_at)]), "a").await;
     reply.assert_problem(400, "bad_request");
-    let retried = server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-sent", "0")]), "a").await;
+    let retry_response =
+        server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-sent", "0")]), "a").await;
     assert_eq!(
-        (retried.status, version_headers(&retried)),
+        (retry_response.status, version_headers(&retry_response)),
         (first.status, version_headers(&first))
     );
     let without_key = server.put(ITEM_PATH, &[("kinfold-attempt", "1")], "a").await;
@@ -223,14 +231,14 @@ async fn rejection_reports_whether_write_may_be_applied() {
 #[tokio::test]
 async fn long_poll_returns_when_item_changes() {
     let server = serve_strict_table().await;
-    let created = server.put(ITEM_PATH, &[], "a").await;
-    let (etag, long_poll_path) = (etag_of(&created), format!("{ITEM_PATH}?wait=30s"));
+    let create_response = server.put(ITEM_PATH, &[], "a").await;
+    let (etag, long_poll_path) = (etag_of(&create_response), format!("{ITEM_PATH}?wait=30s"));
     let if_changed = [("if-none-match", etag)];
     let short_poll_path = format!("{ITEM_PATH}?wait=20ms");
-    let unchanged = server.get_with_headers(&short_poll_path, &if_changed).await;
+    let unchanged_response = server.get_with_headers(&short_poll_path, &if_changed).await;
     assert_eq!(
-        (unchanged.status.as_u16(), version_headers(&unchanged)),
-        (304, version_headers(&created))
+        (unchanged_response.status.as_u16(), version_headers(&unchanged_response)),
+        (304, version_headers(&create_response))
     );
     let change = async {
         // The response is the same whether the long poll or the write arrives first.
@@ -238,16 +246,16 @@ async fn long_poll_returns_when_item_changes() {
         server.put("/v1/tables/locks/items/other", &[], "x").await;
         server.put(ITEM_PATH, &[], "b").await
     };
-    let (read, changed) =
+    let (read, write_response) =
         tokio::join!(server.get_with_headers(&long_poll_path, &if_changed), change);
     assert_eq!((read.status.as_u16(), &*read.body), (200, &b"b"[..]), "{read:?}");
-    assert_eq!(version_headers(&read), version_headers(&changed));
+    assert_eq!(version_headers(&read), version_headers(&write_response));
     let if_absent = [("if-none-match", "*")];
-    let (missing, deleted) = tokio::join!(
+    let (missing, delete_response) = tokio::join!(
         server.get_with_headers(&long_poll_path, &if_absent),
         server.delete(ITEM_PATH, &[])
     );
-    assert_eq!((missing.status.as_u16(), deleted.status.as_u16()), (404, 204));
+    assert_eq!((missing.status.as_u16(), delete_response.status.as_u16()), (404, 204));
     assert!(!server.limiter.is_full());
     for (path, headers) in [
         (long_poll_path.clone(), &[][..]),
@@ -273,8 +281,8 @@ async fn send_batch(
 #[tokio::test]
 async fn batch_responses_match_single_requests() {
     let server = serve_strict_table().await;
-    let created = server.put(ITEM_PATH, &[], "a").await;
-    let etag = created.header("etag");
+    let create_response = server.put(ITEM_PATH, &[], "a").await;
+    let etag = create_response.header("etag");
     let (reply, responses) = send_batch(
         &server,
         &[],
@@ -341,14 +349,14 @@ async fn single_write_can_be_retried_in_batch() {
         (&[][..], json!({"if_match": "what"})),
         (&[][..], json!({"r": 1})),
     ] {
-        let (rejected, _) = send_batch(&server, headers, put(extra)).await;
-        assert_eq!(rejected.status, 400, "{rejected:?}");
-        assert_eq!(rejected.json()["request"], 0);
+        let (rejected_response, _) = send_batch(&server, headers, put(extra)).await;
+        assert_eq!(rejected_response.status, 400, "{rejected_response:?}");
+        assert_eq!(rejected_response.json()["request"], 0);
     }
-    let eventual = json!([{"put": {"table": "raw", "partition_key": "k", "value": 1,
+    let eventual_table_batch = json!([{"put": {"table": "raw", "partition_key": "k", "value": 1,
         "if_match": "*"}}]);
-    let (rejected, _) = send_batch(&server, &[], eventual).await;
-    let detail = rejected.assert_problem(400, "bad_request");
+    let (rejected_response, _) = send_batch(&server, &[], eventual_table_batch).await;
+    let detail = rejected_response.assert_problem(400, "bad_request");
     assert!(detail.contains("consistency = \"strict\""), "{detail}");
 }
 
@@ -369,28 +377,28 @@ async fn item_expires_by_write_ttl_or_table_ttl() {
     let server = serve_strict_table().await;
     let lock = [("if-none-match", "*")];
     let path = format!("{ITEM_PATH}?expires=30s");
-    let acquired = server.put(&path, &lock, "me").await;
-    assert_eq!(acquired.status, 204, "{acquired:?}");
+    let acquire_response = server.put(&path, &lock, "me").await;
+    assert_eq!(acquire_response.status, 204, "{acquire_response:?}");
     server.put(&path, &lock, "you").await.assert_problem(412, "precondition_failed");
     let read = server.get(ITEM_PATH).await;
     assert!(read.has_header("kinfold-expires"), "{read:?}");
     advance_time(&server, 20_000).await;
-    let renewed = server.put(&path, &[("if-match", etag_of(&acquired))], "me").await;
-    assert_eq!(renewed.status, 204, "{renewed:?}");
+    let renew_response = server.put(&path, &[("if-match", etag_of(&acquire_response))], "me").await;
+    assert_eq!(renew_response.status, 204, "{renew_response:?}");
     advance_time(&server, 20_000).await;
     assert_eq!(server.get(ITEM_PATH).await.status, 200);
     advance_time(&server, 11_000).await;
-    let stale = format!("{ITEM_PATH}?stale=true");
+    let stale_read_path = format!("{ITEM_PATH}?stale=true");
     // Background expiry removes the item even though no request accesses it.
     for _ in 0..10 {
         advance_time(&server, 100).await;
     }
-    server.get(&stale).await.assert_problem(404, "not_found");
+    server.get(&stale_read_path).await.assert_problem(404, "not_found");
     let next = server.put(&path, &lock, "you").await;
     assert_eq!(next.status, 204, "{next:?}");
     let version =
         |reply: &TestResponse| reply.header("kinfold-version").parse::<u64>().expect("a number");
-    assert!(version(&next) > version(&renewed));
+    assert!(version(&next) > version(&renew_response));
 
     let ttl_definition = r#"{"consistency":"strict","expire_after":"1m"}"#;
     assert_eq!(server.put(TABLE_PATH, &[], ttl_definition).await.status, 200);
@@ -401,8 +409,8 @@ async fn item_expires_by_write_ttl_or_table_ttl() {
     advance_time(&server, 61_000).await;
     assert_eq!(server.get(ITEM_PATH).await.status, 404);
     assert_eq!(server.get("/v1/tables/locks/items/kept").await.status, 200);
-    let rejected = server.put(&format!("{ITEM_PATH}?expires=30"), &[], "a").await;
-    rejected.assert_problem(400, "bad_request");
+    let rejected_response = server.put(&format!("{ITEM_PATH}?expires=30"), &[], "a").await;
+    rejected_response.assert_problem(400, "bad_request");
 }
 
 #[tokio::test]
@@ -431,8 +439,8 @@ async fn strict_table_rejects_inapplicable_settings_and_consistency_change() {
     let expected = json!({"name": "locks", "consistency": "strict", "max_value_bytes": 1 << 20,
         "reconciler": "none", "sort_keys": false, "check_values": false, "folds_with": null});
     assert_eq!(definition, expected);
-    let unchanged = server.put(TABLE_PATH, &[], definition.to_string()).await;
-    assert_eq!(unchanged.status, 200, "{unchanged:?}");
+    let unchanged_response = server.put(TABLE_PATH, &[], definition.to_string()).await;
+    assert_eq!(unchanged_response.status, 200, "{unchanged_response:?}");
     let explicit_defaults = r#"{"consistency":"strict","n":1,"r":"quorum","quorum":"strict"}"#;
     let put = server.put(TABLE_PATH, &[], explicit_defaults).await;
     assert_eq!(put.status, 200, "{put:?}");

@@ -27,7 +27,7 @@ use self::modules::FakeModules;
 pub const START_TIME_MS: u64 = 1_700_000_000_000;
 /// The clock advances by this many milliseconds between checks of a wait condition.
 const CLOCK_STEP_MS: u64 = 20;
-/// A wait fails after this many clock steps.
+/// Maximum number of times that `advance_until` advances the test clock before it panics.
 const MAX_CLOCK_STEPS: u32 = 10_000;
 
 /// An in-memory network between the nodes of a test cluster.
@@ -52,7 +52,8 @@ impl Transport for TestTransport {
         let (from, is_partitioned) =
             (self.node, self.network.is_partitioned.load(Ordering::Relaxed));
         if let Some(to) = to.and_then(|to| to.upgrade()).filter(|_| !is_partitioned) {
-            // Deliver asynchronously, because the sender is still inside a state machine step.
+            // Deliver the message from a new task, because the sending node is still processing a
+            // state machine input.
             tokio::spawn(async move { to.step(Input::Peer { from, message }) });
         }
     }
@@ -70,23 +71,25 @@ pub struct TestCluster {
 
 /// Returns the tables that every test cluster starts with.
 fn default_tables() -> BTreeMap<String, TableDefinition> {
-    let plain = || TableDefinition {
+    let base_definition = || TableDefinition {
         r: QuorumSize::Count(1),
         w: QuorumSize::Count(1),
         max_value_bytes: 1000,
         ..TableDefinition::default()
     };
-    let with_reconciler =
-        |reconciler: &str| TableDefinition { reconciler: Some(reconciler.into()), ..plain() };
-    let sorted = TableDefinition { sort_keys: true, ..plain() };
-    let few = TableDefinition { max_siblings: 2, ..plain() };
+    let with_reconciler = |reconciler: &str| TableDefinition {
+        reconciler: Some(reconciler.into()),
+        ..base_definition()
+    };
+    let sort_key_table = TableDefinition { sort_keys: true, ..base_definition() };
+    let two_sibling_table = TableDefinition { max_siblings: 2, ..base_definition() };
     BTreeMap::from(
         [
-            ("raw", plain()),
+            ("raw", base_definition()),
             ("folded", with_reconciler("lines")),
             ("counters", with_reconciler("sum")),
-            ("sorted", sorted),
-            ("few", few),
+            ("sorted", sort_key_table),
+            ("few", two_sibling_table),
         ]
         .map(|(name, definition)| (name.to_owned(), definition)),
     )
@@ -105,7 +108,7 @@ impl TestCluster {
         cluster
             .advance_until(|node| {
                 let members = node.cluster_view().members;
-                let primaries = members.iter().filter(|member| member.partitions > 0);
+                let primaries = members.iter().filter(|member| member.partition_count > 0);
                 primaries.count() == names.len() && node.load_balancer_readiness().is_ok()
             })
             .await;
@@ -191,7 +194,7 @@ fn start_node(
         Box::new(move || rng.next_u64()),
     );
     let (fake_modules, metrics) = (Arc::new(FakeModules::default()), Arc::new(Metrics::new()));
-    let ports = NodeServices {
+    let services = NodeServices {
         clock: Arc::new(clock.clone()),
         store: Arc::new(MemoryStore::new(incarnation)),
         module_runner: fake_modules.clone(),
@@ -199,7 +202,7 @@ fn start_node(
         metrics: metrics.clone(),
     };
     let endpoint = TestTransport { network: network.clone(), node };
-    let node = Node::new(name.into(), machine, ports);
+    let node = Node::new(name.into(), machine, services);
     node.start(Arc::new(endpoint), initial_outputs, |_| {});
     let endpoint = Arc::downgrade(&node);
     network.nodes_by_address.lock().unwrap().insert(listen_address, endpoint);

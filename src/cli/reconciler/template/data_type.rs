@@ -46,7 +46,8 @@ impl JsonDataType for Tally {
     /// Prefix of the error message that a client gets for an invalid operation.
     const EXPECTED: &str = r#"an operation is {"vote":"fig"}"#;
 
-    /// Takes the maximum count per actor, which includes all votes of the smaller count.
+    /// Joins two vote tallies by taking each actor's maximum count. An actor's larger count
+    /// includes all votes of its smaller count.
     fn join(mut self, other: Self) -> Self {
         for (choice, counts) in other.0 {
             let ours = self.0.entry(choice).or_default();
@@ -77,8 +78,8 @@ impl JsonDataType for Tally {
             .collect()
     }
 
-    /// Generates a random operation for the law check. Uses few choices, so that operations
-    /// conflict often.
+    /// Generates a random operation for the CRDT property tests. Uses few choices, so that
+    /// operations conflict often.
     fn sample(rng: &mut Dice) -> Vote {
         Vote {
             vote: rng.pick(&["fig", "nut", "pear"]).to_owned(),

@@ -44,7 +44,8 @@ impl JsonMerge for GiftList {
         self
     }
 
-    /// Generates a random value for the law check. Uses few names, so that values overlap often.
+    /// Generates a random value for the merge property tests. Uses few names, so that values
+    /// overlap often.
     fn sample(rng: &mut Dice) -> Self {
         let mut gifts = BTreeMap::new();
         for _ in 0..rng.below(4) {

@@ -56,8 +56,8 @@ impl JsonStrictType for Purse {
         self.coins
     }
 
-    /// Generates a random operation for the law check. Some samples should be rejected, to cover
-    /// that path.
+    /// Generates a random operation for the property tests. Some generated withdrawals exceed the
+    /// balance, so that rejections are tested too.
     fn sample(rng: &mut Dice) -> Operation {
         let coins = rng.below(5) as u32;
         match rng.below(2) {

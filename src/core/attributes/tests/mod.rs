@@ -147,13 +147,13 @@ fn item_sizes_match_dynamodb() {
 
 #[test]
 fn nesting_is_limited_to_32_levels() {
-    let nested = |levels: usize| {
+    let parse_nested = |levels: usize| {
         let (open, close) = (r#"{"L":["#.repeat(levels - 1), "]}".repeat(levels - 1));
         json::parse_value(format!(r#"{open}{{"NULL":true}}{close}"#).as_bytes()).map(drop)
     };
-    assert_eq!(nested(32), Ok(()));
-    assert_eq!(nested(33), Err(AttributeError::TooDeep));
-    assert_eq!(nested(100_000), Err(AttributeError::TooDeep));
+    assert_eq!(parse_nested(32), Ok(()));
+    assert_eq!(parse_nested(33), Err(AttributeError::TooDeep));
+    assert_eq!(parse_nested(100_000), Err(AttributeError::TooDeep));
 }
 
 fn item_schema() -> ItemSchema {
@@ -222,7 +222,8 @@ fn decoding_rejects_unbounded_nesting() {
         let decoded = postcard::from_bytes::<T>(&level.repeat(1_000_000));
         assert_eq!(decoded.err(), Some(postcard::Error::SerdeDeCustom));
     }
-    // Each nesting level is encoded as the variant index plus the fields before the recursive one.
+    // Each byte string below encodes one nesting level: the enum variant index, then the fields
+    // that precede the recursive field.
     assert_rejected::<Operand>(&[2]);
     for level in [&[4][..], &[5, 1], &[6, 1]] {
         assert_rejected::<Condition>(level);
@@ -237,8 +238,8 @@ fn decoding_rejects_unbounded_nesting() {
 
 #[test]
 fn decoding_rejects_invalid_numbers() {
-    let decode = |digits: &str, point: i16| {
-        let bytes = postcard::to_stdvec(&(false, digits, point)).expect("the tuple serializes");
+    let decode = |digits: &str, exponent: i16| {
+        let bytes = postcard::to_stdvec(&(false, digits, exponent)).expect("the tuple serializes");
         postcard::from_bytes::<crate::Number>(&bytes).ok()
     };
     assert_eq!(decode("15", 1), "1.5".parse().ok());

@@ -73,7 +73,8 @@ pub struct RequiresNewerFormat {
 thread_local! {
     /// The format version that this thread is currently encoding or decoding.
     static ACTIVE_VERSION: Cell<u32> = const { Cell::new(NEWEST) };
-    /// The format version that the omitted fields require, or 0 if no required field was omitted.
+    /// The lowest format version that can represent the fields skipped during the current encoding,
+    /// or 0 if no required field was skipped.
     static REQUIRED_VERSION: Cell<u32> = const { Cell::new(0) };
 }
 
@@ -132,7 +133,8 @@ pub fn encode_oldest<T: Serialize + ?Sized>(value: &T, min_version: u32) -> (u32
     loop {
         match encode(value, version) {
             Ok(bytes) => return (version, bytes),
-            // The loop terminates: the version increases, and the latest can represent every value.
+            // Retry with a higher format version. The loop ends because the latest format can
+            // represent every value.
             Err(RequiresNewerFormat { since }) => version = since.max(version + 1),
         }
     }
@@ -155,11 +157,11 @@ pub fn before<const SINCE: u32, T>(_value: &T) -> bool {
 /// For `skip_serializing_if`: omits a field in format versions before `SINCE`, and fails the
 /// encoding if the omitted value is not the default.
 pub fn needs<const SINCE: u32, T: Default + PartialEq>(value: &T) -> bool {
-    let is_older = active_version() < SINCE;
-    if is_older && *value != T::default() {
+    let format_lacks_field = active_version() < SINCE;
+    if format_lacks_field && *value != T::default() {
         require_version(SINCE);
     }
-    is_older
+    format_lacks_field
 }
 
 /// Records that the value being serialized requires at least format version `since`.

@@ -56,7 +56,7 @@ pub enum RowDecodeError {
     /// No release uses this version byte.
     #[error("unknown row format {0}")]
     UnknownVersion(u8),
-    /// The row is corrupt or belongs to another key.
+    /// The row is corrupt or was stored under another item key.
     #[error("checksum {found:08x} should be {expected:08x}")]
     ChecksumMismatch { found: u32, expected: u32 },
     /// The checksum matches, but the body does not deserialize.
@@ -65,7 +65,7 @@ pub enum RowDecodeError {
     /// The checksum matches, but extra bytes follow the body.
     #[error("{0} bytes follow the row")]
     TrailingBytes(usize),
-    /// The store's index has the row, but its table does not.
+    /// The store's index lists the item, but the row itself is missing from the database.
     #[error("the row is in the index but missing from the table")]
     MissingRow,
     /// The checksum matches, but the sibling set violates its invariants.
@@ -90,10 +90,10 @@ fn version_byte(version: u32) -> u8 {
 }
 
 /// Returns the format version that a row's first byte denotes.
-fn parse_version_byte(first: u8) -> Result<u32, RowDecodeError> {
-    match u32::from(first) {
-        _ if first == LEGACY_VERSION_BYTE => Ok(super::FIRST_VERSION),
-        0..=super::FIRST_VERSION => Err(RowDecodeError::UnknownVersion(first)),
+fn parse_version_byte(first_byte: u8) -> Result<u32, RowDecodeError> {
+    match u32::from(first_byte) {
+        _ if first_byte == LEGACY_VERSION_BYTE => Ok(super::FIRST_VERSION),
+        0..=super::FIRST_VERSION => Err(RowDecodeError::UnknownVersion(first_byte)),
         version => Ok(version),
     }
 }
@@ -110,8 +110,8 @@ pub fn encode(key: &ItemKey, row: &Row, state_hash: StateHash, buffer: &mut Vec<
     debug_assert!(row.set.is_well_formed(), "only well-formed rows are stored");
     debug_assert_eq!(row.set.hash(), state_hash, "Merkle trees rely on the header's hash");
     let mut version = super::FIRST_VERSION;
-    while let Err(newer) = encode_in_version(version, row, state_hash, buffer) {
-        version = newer.since;
+    while let Err(format_error) = encode_in_version(version, row, state_hash, buffer) {
+        version = format_error.since;
     }
     let crc = checksum(key, buffer[0], &buffer[HASH_OFFSET..]);
     buffer[CHECKSUM_OFFSET..HASH_OFFSET].copy_from_slice(&crc.to_le_bytes());
@@ -140,12 +140,12 @@ fn parse_header<'a>(
     bytes: &'a [u8],
 ) -> Result<(StateHash, u32, &'a [u8]), RowDecodeError> {
     let too_short = || RowDecodeError::TooShort(bytes.len());
-    let (&first, rest) = bytes.split_first().ok_or_else(too_short)?;
-    let version = parse_version_byte(first)?;
+    let (&first_byte, rest) = bytes.split_first().ok_or_else(too_short)?;
+    let version = parse_version_byte(first_byte)?;
     let (found, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
     let (hash, body) = rest.split_first_chunk().ok_or_else(too_short)?;
     let found = u32::from_le_bytes(*found);
-    let expected = checksum(key, first, rest);
+    let expected = checksum(key, first_byte, rest);
     if found != expected {
         return Err(RowDecodeError::ChecksumMismatch { found, expected });
     }
@@ -226,11 +226,13 @@ fn deletion_time_us(context: &Context, versions: impl Iterator<Item = (bool, u64
         newest_us = newest_us.max(Some(written_at_us));
     }
     if newest_us.is_none() && !context.is_empty() {
-        // The item expired, and its versions were removed.
+        // The item expired and has no siblings left, so use the time of its last write.
         newest_us = Some(context.newest_us());
     }
-    let has_keys = context.iter().any(|(actor, _)| idempotency::is_idempotency_key(actor));
-    let retention_us = if has_keys { idempotency::RETENTION_AFTER_DELETE_US } else { 0 };
+    let has_idempotency_keys =
+        context.iter().any(|(actor, _)| idempotency::is_idempotency_key(actor));
+    let retention_us =
+        if has_idempotency_keys { idempotency::RETENTION_AFTER_DELETE_US } else { 0 };
     newest_us.map(|newest_us| newest_us.saturating_add(retention_us))
 }
 
@@ -253,7 +255,7 @@ struct BorrowedSiblingSet<'a> {
 pub fn decode_summary(key: &ItemKey, bytes: &[u8]) -> Result<RowSummary, RowDecodeError> {
     let (state_hash, version, rest) = parse_header(key, bytes)?;
     if version > super::NEWEST {
-        // Leave the row's expiry to nodes whose release can decode it.
+        // Report no expiry or deletion time: this release cannot decode the row's body.
         return Ok(RowSummary {
             state_hash,
             deleted_at_us: None,
@@ -310,7 +312,7 @@ mod tests {
         ItemKey::new(TableId(7), name, None)
     }
 
-    fn encoded(key: &ItemKey, row: &Row) -> Vec<u8> {
+    fn encode_row(key: &ItemKey, row: &Row) -> Vec<u8> {
         let mut buffer = b"left over".to_vec();
         encode(key, row, row.set.hash(), &mut buffer);
         buffer
@@ -327,7 +329,7 @@ mod tests {
     proptest! {
         #[test]
         fn rows_round_trip(row in arbitrary_rows()) {
-            let bytes = encoded(&key(b"a"), &row);
+            let bytes = encode_row(&key(b"a"), &row);
             let summary = expected_summary(&row.set, row.set.hash());
             prop_assert_eq!(decode_summary(&key(b"a"), &bytes), Ok(summary));
             prop_assert_eq!(decode_with_hash(&key(b"a"), &bytes), Ok((row, summary.state_hash)));
@@ -335,7 +337,7 @@ mod tests {
 
         #[test]
         fn bit_flip_is_detected(row in arbitrary_rows(), index in any::<prop::sample::Index>(), bit in 0..8) {
-            let mut bytes = encoded(&key(b"a"), &row);
+            let mut bytes = encode_row(&key(b"a"), &row);
             let index = index.index(bytes.len());
             bytes[index] ^= 1u8 << bit;
             prop_assert!(decode(&key(b"a"), &bytes).is_err());
@@ -344,7 +346,7 @@ mod tests {
 
         #[test]
         fn truncated_row_is_detected(row in arbitrary_rows(), index in any::<prop::sample::Index>()) {
-            let bytes = encoded(&key(b"a"), &row);
+            let bytes = encode_row(&key(b"a"), &row);
             prop_assert!(decode(&key(b"a"), &bytes[..index.index(bytes.len())]).is_err());
         }
 
@@ -375,7 +377,7 @@ mod tests {
                 set.put(&Context::new(), Dot { actor, counter }, version);
             }
             let row = Row { last_minted: None, set };
-            decode_summary(&key(b"a"), &encoded(&key(b"a"), &row)).expect("reads").deleted_at_us
+            decode_summary(&key(b"a"), &encode_row(&key(b"a"), &row)).expect("reads").deleted_at_us
         };
         assert_eq!(deletion_time(&[]), None);
         assert_eq!(deletion_time(&[(None, 5)]), Some(5));
@@ -385,7 +387,7 @@ mod tests {
 
     #[test]
     fn row_under_wrong_key_fails_checksum() {
-        let bytes = encoded(&key(b"a"), &Row::default());
+        let bytes = encode_row(&key(b"a"), &Row::default());
         assert!(decode(&key(b"a"), &bytes).is_ok());
         assert!(matches!(decode(&key(b"b"), &bytes), Err(RowDecodeError::ChecksumMismatch { .. })));
     }
@@ -414,7 +416,7 @@ mod tests {
 
     #[test]
     fn unknown_version_byte_is_rejected() {
-        let mut bytes = encoded(&key(b"a"), &Row::default());
+        let mut bytes = encode_row(&key(b"a"), &Row::default());
         for invalid_version in [0, 2, 3] {
             bytes[0] = invalid_version;
             assert_eq!(
@@ -436,10 +438,10 @@ mod tests {
             Err(RowDecodeError::TrailingBytes(1))
         );
         // A row whose context has a length prefix of four billion actors.
-        let mut huge = vec![0; 17];
-        huge.extend_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
+        let mut oversized_body = vec![0; 17];
+        oversized_body.extend_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
         assert!(matches!(
-            decode(&key, &with_checksum(&key, &huge)),
+            decode(&key, &with_checksum(&key, &oversized_body)),
             Err(RowDecodeError::InvalidBody(_))
         ));
         // A context with one actor that has no counters, and no siblings.

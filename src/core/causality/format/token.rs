@@ -32,7 +32,8 @@ const VERSION: u8 = 1;
 const CHECKSUM_END: usize = 1 + 4;
 /// Size of the header: version, checksum and key hash.
 const HEADER_BYTES: usize = CHECKSUM_END + KEY_HASH_BYTES;
-/// Size of the truncated key hash; large enough to catch accidental use on another item.
+/// Size of the truncated item key hash in a context token; large enough to detect a token that is
+/// accidentally used for another item.
 const KEY_HASH_BYTES: usize = 8;
 
 /// Tokens up to this size are built on the stack. A context with three actors takes about 100
@@ -71,8 +72,8 @@ fn with_encoded<T>(key: &ItemKey, context: &Context, consume: impl FnOnce(&[u8])
         let length = HEADER_BYTES + encoded.len();
         write_header(key, &mut stack_buffer[..length]);
         let mut text = [0; STACK_BUFFER_CHARS];
-        let written = URL_SAFE_NO_PAD.encode_slice(&stack_buffer[..length], &mut text);
-        return consume(&text[..written.expect("the buffer fits the longest encoding")]);
+        let text_len = URL_SAFE_NO_PAD.encode_slice(&stack_buffer[..length], &mut text);
+        return consume(&text[..text_len.expect("the buffer fits the longest encoding")]);
     }
     let heap_buffer = vec![0; HEADER_BYTES];
     let mut heap_buffer =
@@ -104,7 +105,7 @@ pub fn with_write_token<T>(
     context: &Context,
     consume: impl FnOnce(&[u8]) -> T,
 ) -> T {
-    if context.iter().all(|(_, seen)| seen.dot_cloud.len() <= MAX_TOKEN_CLOUD_DOTS) {
+    if context.iter().all(|(_, counters)| counters.dot_cloud.len() <= MAX_TOKEN_CLOUD_DOTS) {
         return with_encoded(key, context, consume);
     }
     let mut truncated = context.clone();
@@ -134,7 +135,7 @@ pub fn decode(key: &ItemKey, token: &str) -> Result<Context, &'static str> {
     let mut stack_buffer = [0; STACK_BUFFER_BYTES];
     let bytes = match URL_SAFE_NO_PAD.decode_slice(token, &mut stack_buffer) {
         Ok(length) => Cow::Borrowed(&stack_buffer[..length]),
-        // The token is invalid or too long for the stack buffer.
+        // Retry on the heap, in case the token is valid but too long for the stack buffer.
         Err(_) => URL_SAFE_NO_PAD
             .decode(token)
             .map(Cow::Owned)
@@ -158,13 +159,13 @@ pub fn decode(key: &ItemKey, token: &str) -> Result<Context, &'static str> {
         .map_err(|_| "the token does not hold a context")?;
     // Varints have overlong encodings. Re-encode the context to accept only the canonical one.
     let mut reencoded = [0; STACK_BUFFER_BYTES];
-    let canonical = match reencoded.get_mut(..encoded.len()) {
+    let is_canonical = match reencoded.get_mut(..encoded.len()) {
         Some(reencoded) => {
             postcard::to_slice(&context, reencoded).is_ok_and(|reencoded| reencoded == encoded)
         }
         None => postcard::to_stdvec(&context).is_ok_and(|reencoded| reencoded == encoded),
     };
-    if !rest.is_empty() || !canonical || !context.is_well_formed() {
+    if !rest.is_empty() || !is_canonical || !context.is_well_formed() {
         return Err("the token does not hold a context that a node issued");
     }
     Ok(context)
@@ -268,7 +269,7 @@ mod tests {
             URL_SAFE_NO_PAD.encode(&token)
         };
         assert_eq!(decode(&key, &build_token(&[0])), Ok(Context::new()));
-        // An overlong varint for zero, then a zero with a trailing byte.
+        // Two non-canonical encodings of an empty context: an overlong varint, and a trailing byte.
         assert!(decode(&key, &build_token(&[0x80, 0])).is_err());
         assert!(decode(&key, &build_token(&[0, 0])).is_err());
     }
@@ -287,21 +288,21 @@ mod tests {
 
     #[test]
     fn write_token_drops_oldest_dots_of_large_cloud() {
-        let every_other: Vec<(u64, u64)> = (1..=500).map(|n| (1, n * 2)).collect();
-        let full = context(&every_other);
+        let even_dots: Vec<(u64, u64)> = (1..=500).map(|n| (1, n * 2)).collect();
+        let full_context = context(&even_dots);
         let key = key(1, b"a");
-        let truncated = decode(&key, &encode_for_write(&key, &full)).unwrap();
+        let truncated = decode(&key, &encode_for_write(&key, &full_context)).unwrap();
         let actor = Actor { node: NodeId(1), epoch: Epoch(3) };
         assert!(truncated.covers(Dot { actor, counter: 1000 }));
         assert!(!truncated.covers(Dot { actor, counter: 2 }));
-        assert_eq!(decode(&key, &encode_for_read(&key, &full)), Ok(full));
+        assert_eq!(decode(&key, &encode_for_read(&key, &full_context)), Ok(full_context));
     }
 
     #[test]
     fn read_token_fits_in_header() {
-        let every_other: Vec<(u64, u64)> = (1..=60_000).map(|n| (1, n * 2)).collect();
+        let even_dots: Vec<(u64, u64)> = (1..=60_000).map(|n| (1, n * 2)).collect();
         let key = key(1, b"a");
-        let token = encode_for_read(&key, &context(&every_other));
+        let token = encode_for_read(&key, &context(&even_dots));
         assert!(token.len() <= MAX_TOKEN_CHARS);
         assert!(decode(&key, &token).is_ok());
     }

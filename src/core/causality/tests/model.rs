@@ -70,7 +70,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 pub(super) struct CausalityModel {
     pub(super) rows: [Row; NODES],
     histories: [CausalHistory; NODES],
-    /// Each client's context token, and the writes that it should cover.
+    /// For each client, its context token and the writes that the token should cover.
     tokens: [(Context, BTreeSet<Dot>); CLIENTS],
     deltas: Vec<(SiblingSet, Dot, BTreeSet<Dot>)>,
     issued_dots: BTreeSet<Dot>,
@@ -125,11 +125,11 @@ impl CausalityModel {
                 let (_, version) = written.delta.siblings().next().expect("a delta has its write");
                 prop_assert!(version.written_at_us > newest_us, "time ran backwards");
                 self.histories[node].insert(written.dot, predecessors.clone());
-                let mut covered = predecessors.clone();
-                covered.insert(written.dot);
+                let mut covered_dots = predecessors.clone();
+                covered_dots.insert(written.dot);
                 let mut token = token;
                 token.join(written.delta.context());
-                self.tokens[client] = (token, covered);
+                self.tokens[client] = (token, covered_dots);
                 self.deltas.push((written.delta, written.dot, predecessors));
             }
             Step::Read { client, node } => {
@@ -163,16 +163,16 @@ impl CausalityModel {
             let siblings: BTreeSet<Dot> = row.set.siblings().map(|(dot, _)| dot).collect();
             prop_assert_eq!(&siblings, &live_dots(history));
             prop_assert!(row.set.is_well_formed());
-            let covered = seen_dots(history);
+            let covered_dots = seen_dots(history);
             for dot in &self.issued_dots {
-                prop_assert_eq!(row.set.context().covers(*dot), covered.contains(dot));
+                prop_assert_eq!(row.set.context().covers(*dot), covered_dots.contains(dot));
             }
         }
-        for (token, covered) in &self.tokens {
+        for (token, covered_dots) in &self.tokens {
             for dot in &self.issued_dots {
                 prop_assert_eq!(
                     token.covers(*dot),
-                    covered.contains(dot),
+                    covered_dots.contains(dot),
                     "token coverage differs from the model"
                 );
             }
@@ -281,8 +281,8 @@ fn interleaved_writers_create_at_most_two_siblings() {
     model.check_invariants().expect("the model agrees");
 }
 
-/// A stored merge result supersedes only its inputs, and the writer's token covers only its own
-/// write.
+/// A stored merge result supersedes only the merged siblings, and the context token of the
+/// triggering write does not cover the merge result.
 #[test]
 fn stored_merge_supersedes_only_its_inputs() {
     let mut model = CausalityModel::default();
@@ -303,18 +303,21 @@ fn stored_merge_supersedes_only_its_inputs() {
         expires_at_us: None,
         now_us: 0,
     };
-    let (planned, written) = plan_write(model.rows[0].clone(), &write, &mint_params);
-    let newest_us = planned.set.siblings().map(|(_, version)| version.written_at_us).max();
-    let newest_dot =
-        planned.set.siblings().max_by_key(|(dot, v)| (v.written_at_us, *dot)).map(|(dot, _)| dot);
-    let (merged, dot) = plan_merge(
-        planned,
+    let (planned_row, written) = plan_write(model.rows[0].clone(), &write, &mint_params);
+    let newest_us = planned_row.set.siblings().map(|(_, version)| version.written_at_us).max();
+    let newest_dot = planned_row
+        .set
+        .siblings()
+        .max_by_key(|(dot, v)| (v.written_at_us, *dot))
+        .map(|(dot, _)| dot);
+    let (merged_row, dot) = plan_merge(
+        planned_row,
         (Some(Bytes::from_static(b"all")), "text/plain".into()),
         None,
         &mint_params,
         20,
     );
-    let siblings: Vec<_> = merged.set.siblings().collect();
+    let siblings: Vec<_> = merged_row.set.siblings().collect();
     assert_eq!(siblings.len(), 1);
     assert_eq!(siblings[0].0, dot);
     assert_eq!(
@@ -324,9 +327,9 @@ fn stored_merge_supersedes_only_its_inputs() {
     );
     assert_eq!(siblings[0].1.origin_dot, newest_dot);
     assert!(!written.delta.context().covers(dot), "the writer did not see the others");
-    let mut joined = merged.set.clone();
-    joined.sync(&model.rows[1].set);
-    assert_eq!(joined.len(), 2, "a concurrent write survives");
+    let mut joined_set = merged_row.set.clone();
+    joined_set.sync(&model.rows[1].set);
+    assert_eq!(joined_set.len(), 2, "a concurrent write survives");
 }
 
 /// A merge result inherits the dot of its newest input, not the greatest dot. Otherwise
@@ -345,12 +348,12 @@ fn merge_result_inherits_dot_of_newest_input() {
         };
         (dot, SiblingSet::delta(&Context::new(), dot, version))
     };
-    let ((newest, left), (_, right)) = (sibling(1, 20), sibling(2, 10));
-    let mut row = Row { last_minted: None, set: left };
-    row.set.sync(&right);
+    let ((newest_dot, newer_set), (_, older_set)) = (sibling(1, 20), sibling(2, 10));
+    let mut row = Row { last_minted: None, set: newer_set };
+    row.set.sync(&older_set);
     let mint_params = CausalityModel::default().mint_params(3);
     let (merged, _) = plan_merge(row, (None, "".into()), None, &mint_params, 20);
     let (_, version) = merged.set.siblings().next().expect("one version");
-    assert_eq!(version.origin_dot, Some(newest));
+    assert_eq!(version.origin_dot, Some(newest_dot));
     assert_eq!(version.written_at_us, 20);
 }

@@ -36,25 +36,28 @@ fn new_epoch_is_used_when_counter_may_be_stale() {
         (Some(row), MutationOutcome::Written(written)) => (row, written.dot),
         other => panic!("{other:?}"),
     };
-    let (row, first) = write(None, Context::new(), mint_params(1, 100));
-    assert_eq!((first.actor.epoch, first.counter), (Epoch(100), 1));
-    // The row has the node's last dot, so the epoch continues.
-    let (row, second) = write(Some(row), Context::new(), mint_params(1, 101));
-    assert_eq!((second.actor.epoch, second.counter), (Epoch(100), 2));
-    // The store's incarnation changed, so the row may be stale.
-    let (_, third) = write(Some(row.clone()), Context::new(), mint_params(2, 102));
-    assert_eq!((third.actor.epoch, third.counter), (Epoch(102), 1));
-    // The client's context has a higher counter for this node than the row does.
+    let (row, first_dot) = write(None, Context::new(), mint_params(1, 100));
+    assert_eq!((first_dot.actor.epoch, first_dot.counter), (Epoch(100), 1));
+    // The row records the node's last dot, so the next write keeps the epoch and increments the
+    // counter.
+    let (row, second_dot) = write(Some(row), Context::new(), mint_params(1, 101));
+    assert_eq!((second_dot.actor.epoch, second_dot.counter), (Epoch(100), 2));
+    // Expect a new epoch: the store's incarnation changed, so the row's write counter may be stale.
+    let (_, third_dot) = write(Some(row.clone()), Context::new(), mint_params(2, 102));
+    assert_eq!((third_dot.actor.epoch, third_dot.counter), (Epoch(102), 1));
+    // Expect a new epoch: the client's context has a higher counter for this node than the row
+    // does.
     let mut client_context = Context::new();
-    client_context.add(Dot { counter: 3, ..second }, 5);
-    let (_, fourth) = write(Some(row.clone()), client_context, mint_params(1, 103));
-    assert_eq!((fourth.actor.epoch, fourth.counter), (Epoch(103), 1));
-    // Truncation dropped the node's context entry, but its counter is stored separately.
-    let mut truncated = row;
-    truncated.set.truncate(0);
-    truncated.set = SiblingSet::new();
-    let (_, fifth) = write(Some(truncated), Context::new(), mint_params(1, 104));
-    assert_eq!((fifth.actor.epoch, fifth.counter), (Epoch(100), 3));
+    client_context.add(Dot { counter: 3, ..second_dot }, 5);
+    let (_, fourth_dot) = write(Some(row.clone()), client_context, mint_params(1, 103));
+    assert_eq!((fourth_dot.actor.epoch, fourth_dot.counter), (Epoch(103), 1));
+    // Expect the same epoch: truncation dropped the node's context entry, but the write counter is
+    // stored outside the context.
+    let mut truncated_row = row;
+    truncated_row.set.truncate(0);
+    truncated_row.set = SiblingSet::new();
+    let (_, fifth_dot) = write(Some(truncated_row), Context::new(), mint_params(1, 104));
+    assert_eq!((fifth_dot.actor.epoch, fifth_dot.counter), (Epoch(100), 3));
 }
 
 #[test]
@@ -79,18 +82,18 @@ fn sibling_limit_rejects_blind_write_but_allows_resolving_write() {
     for _ in 0..3 {
         row = write(row, Context::new(), limits).0;
     }
-    let before = row.clone();
-    let (after, outcome) = write(row.clone(), Context::new(), limits);
-    assert_eq!((after, outcome), (None, MutationOutcome::TooManySiblings(4)));
+    let old_row = row.clone();
+    let (new_row, outcome) = write(row.clone(), Context::new(), limits);
+    assert_eq!((new_row, outcome), (None, MutationOutcome::TooManySiblings(4)));
     // A write whose context covers all siblings is always accepted.
-    let full_context = before.as_ref().expect("three writes").set.context().clone();
-    let (after, _) = write(row, full_context, limits);
-    assert_eq!(after.expect("the write is accepted").set.len(), 1);
+    let full_context = old_row.as_ref().expect("three writes").set.context().clone();
+    let (new_row, _) = write(row, full_context, limits);
+    assert_eq!(new_row.expect("the write is accepted").set.len(), 1);
     // Above the merge threshold, the write is not stored until the siblings are merged.
     let eager_limits = SiblingLimits { merge_threshold: Some(1), ..limits };
-    let (after, outcome) = write(before.clone(), Context::new(), eager_limits);
-    assert_eq!(after, None);
-    assert_eq!(outcome, MutationOutcome::NeedsMerge(before.expect("three writes")));
+    let (new_row, outcome) = write(old_row.clone(), Context::new(), eager_limits);
+    assert_eq!(new_row, None);
+    assert_eq!(outcome, MutationOutcome::NeedsMerge(old_row.expect("three writes")));
 }
 
 #[test]
@@ -99,22 +102,22 @@ fn replace_conflicts_with_concurrent_write() {
     model
         .apply_step(&Step::Write { client: 0, node: 0, blind: true, delete: false })
         .expect("a write");
-    let base = model.rows[0].clone();
+    let base_row = model.rows[0].clone();
     let mint_params = model.mint_params(0);
     let (merged, _) = plan_merge(
-        base.clone(),
+        base_row.clone(),
         (Some(Bytes::from_static(b"f")), "t/p".into()),
         None,
         &mint_params,
         20,
     );
-    let swap = Mutation::Replace { expected: base.set.hash(), row: merged.clone() };
+    let swap = Mutation::Replace { expected: base_row.set.hash(), row: merged.clone() };
     model
         .apply_step(&Step::Write { client: 1, node: 0, blind: true, delete: false })
         .expect("a write");
     let (row, outcome) = apply(Some(model.rows[0].clone()), swap.clone());
     assert_eq!((row, outcome), (None, MutationOutcome::Conflict(model.rows[0].clone())));
-    assert_eq!(apply(Some(base), swap), (Some(merged), MutationOutcome::Replaced));
+    assert_eq!(apply(Some(base_row), swap), (Some(merged), MutationOutcome::Replaced));
 }
 
 #[test]
@@ -122,37 +125,38 @@ fn join_keeps_peer_writes_but_conflicts_with_local_writes() {
     let blind_write = |client, node| Step::Write { client, node, blind: true, delete: false };
     let mut model = CausalityModel::default();
     model.apply_step(&blind_write(0, 0)).expect("a write");
-    let base = model.rows[0].clone();
+    let base_row = model.rows[0].clone();
     let mint_params = model.mint_params(0);
-    let (planned, dot, written_at_us) = mint_operation_dot(base.clone(), &mint_params);
+    let (planned_row, dot, written_at_us) = mint_operation_dot(base_row.clone(), &mint_params);
     let state = Bytes::from_static(b"s");
     let operation_row =
-        plan_operation(planned, (dot, written_at_us), (state, "t/p".into()), None, None, 20);
+        plan_operation(planned_row, (dot, written_at_us), (state, "t/p".into()), None, None, 20);
     let join = Mutation::Join {
-        last_minted: base.last_minted,
+        last_minted: base_row.last_minted,
         planned: operation_row.clone(),
         max_actors: 20,
     };
     // Without concurrent writes, a join has the same result as a compare-and-swap.
     assert_eq!(
-        apply(Some(base.clone()), join.clone()),
+        apply(Some(base_row.clone()), join.clone()),
         (Some(operation_row), MutationOutcome::Replaced)
     );
     // A concurrent write from a peer stays as a sibling, while the operation's inputs are
     // superseded.
     model.apply_step(&blind_write(1, 1)).expect("a write");
     let sync = Mutation::Sync { set: model.rows[1].set.clone(), max_actors: 20 };
-    let (synced, _) = apply(Some(base.clone()), sync);
+    let (synced_row, _) = apply(Some(base_row.clone()), sync);
     let peer_dots: Vec<Dot> = model.rows[1].set.siblings().map(|(dot, _)| dot).collect();
-    let (joined, outcome) = apply(synced, join.clone());
-    let joined = joined.expect("the join is stored");
+    let (joined_row, outcome) = apply(synced_row, join.clone());
+    let joined_row = joined_row.expect("the join is stored");
     assert_eq!(outcome, MutationOutcome::Replaced);
     let mut expected = peer_dots;
     expected.push(dot);
     expected.sort();
-    let actual: Vec<Dot> = joined.set.siblings().map(|(dot, _)| dot).collect();
+    let actual: Vec<Dot> = joined_row.set.siblings().map(|(dot, _)| dot).collect();
     assert_eq!(actual, expected);
-    // Another local write may have used the same dot.
+    // Expect a conflict after another local write, which may have used the same dot as the planned
+    // row.
     model.apply_step(&blind_write(2, 0)).expect("a write");
     let (row, outcome) = apply(Some(model.rows[0].clone()), join);
     assert_eq!((row, outcome), (None, MutationOutcome::Conflict(model.rows[0].clone())));
@@ -161,7 +165,7 @@ fn join_keeps_peer_writes_but_conflicts_with_local_writes() {
 #[test]
 fn total_sibling_size_is_limited_to_one_message() {
     let limits = SiblingLimits { merge_threshold: None, max_siblings: 100, max_actors: 20 };
-    // The values share one allocation.
+    // Reuse one 16 MiB buffer for all writes to save memory.
     let value = bytes::Bytes::from(vec![0; 16 << 20]);
     let mut row = None;
     let mut write = |epoch| {

@@ -172,7 +172,8 @@ impl FromStr for Grant {
             return Err(GrantError::InvalidTablePattern(tables.to_owned()));
         }
         let bytes = decode_percent(prefix).filter(|bytes| {
-            // Reject a trailing `*`: `t1` is already a prefix match.
+            // Reject an overlong partition key prefix or a trailing `*`. The `*` is redundant:
+            // `t1`, for example, already matches as a prefix.
             bytes.len() <= MAX_PARTITION_KEY_BYTES && !prefix.ends_with('*')
         });
         let grant = Grant {
@@ -197,8 +198,8 @@ impl FromStr for Grant {
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<&str> = self.actions().map(Action::as_str).collect();
-        let star = if self.is_wildcard { "*" } else { "" };
-        write!(f, "{}:{}{star}", names.join(","), self.tables)?;
+        let wildcard_suffix = if self.is_wildcard { "*" } else { "" };
+        write!(f, "{}:{}{wildcard_suffix}", names.join(","), self.tables)?;
         if self.prefix.is_empty() {
             return Ok(());
         }
@@ -253,12 +254,12 @@ impl Grant {
     /// Returns whether this grant's tables and key prefix include those of `other`, ignoring
     /// actions.
     fn contains_scope_of(&self, other: &Grant) -> bool {
-        let tables = if other.is_wildcard {
+        let covers_tables = if other.is_wildcard {
             self.is_wildcard && other.tables.starts_with(&*self.tables)
         } else {
             self.matches_table(&other.tables)
         };
-        tables && other.prefix.starts_with(&self.prefix)
+        covers_tables && other.prefix.starts_with(&self.prefix)
     }
 
     /// Returns whether this grant allows creating, updating or revoking an access key that has the
@@ -267,8 +268,8 @@ impl Grant {
         self.has_action(Action::Grant) && self.contains_scope_of(other)
     }
 
-    /// Returns whether the key prefix ends in a letter or digit, so that it also matches longer
-    /// words: `t1` matches `t10`.
+    /// Returns whether the partition key prefix ends in a letter or digit and may thus match more
+    /// than intended. For example, `t1` also matches `t10`.
     pub fn ends_within_word(&self) -> bool {
         self.prefix.last().is_some_and(u8::is_ascii_alphanumeric)
     }
@@ -279,16 +280,18 @@ pub fn allows(grants: &[Grant], action: Action, scope: Scope<'_>) -> bool {
     grants.iter().any(|grant| grant.allows(action, scope))
 }
 
-/// Checks that the holder of `creator_grants` may delegate the `requested` grants, and returns the
-/// first that it may not. Each requested grant must be covered by a single grant of the creator,
-/// and lie in the scope of one that has the `grant` action.
+/// Checks that the holder of `creator_grants` may delegate the `requested` grants. Fails with the
+/// first grant that cannot be delegated.
+///
+/// Each requested grant must be covered by a single creator grant, and lie in the scope of a
+/// creator grant that has the `grant` action.
 pub fn check_delegation<'g>(
     creator_grants: &[Grant],
     requested: &'g [Grant],
 ) -> Result<(), &'g Grant> {
     let is_allowed = |grant: &Grant| {
-        creator_grants.iter().any(|held| held.covers(grant))
-            && creator_grants.iter().any(|held| held.can_manage(grant))
+        creator_grants.iter().any(|held_grant| held_grant.covers(grant))
+            && creator_grants.iter().any(|held_grant| held_grant.can_manage(grant))
     };
     match requested.iter().find(|grant| !is_allowed(grant)) {
         Some(grant) => Err(grant),
@@ -350,14 +353,14 @@ mod tests {
 
     #[test]
     fn key_prefix_matches_bytes_not_words() {
-        let tenant = [grant("read:carts/t1")];
+        let tenant_grants = [grant("read:carts/t1")];
         let items = |key| Scope::Items("carts", key);
-        assert!(allows(&tenant, Action::Read, items(b"t1")));
-        assert!(allows(&tenant, Action::Read, items(b"t10")));
-        assert!(!allows(&tenant, Action::Read, items(b"t")));
-        assert!(!allows(&tenant, Action::Write, items(b"t1")));
-        assert!(!allows(&tenant, Action::Read, Scope::Table("carts")));
-        assert!(tenant[0].ends_within_word());
+        assert!(allows(&tenant_grants, Action::Read, items(b"t1")));
+        assert!(allows(&tenant_grants, Action::Read, items(b"t10")));
+        assert!(!allows(&tenant_grants, Action::Read, items(b"t")));
+        assert!(!allows(&tenant_grants, Action::Write, items(b"t1")));
+        assert!(!allows(&tenant_grants, Action::Read, Scope::Table("carts")));
+        assert!(tenant_grants[0].ends_within_word());
         assert!(!grant("read:carts/t1%2F").ends_within_word());
     }
 
@@ -369,7 +372,7 @@ mod tests {
             ("read:carts*", true),
             ("read:carts/t1", true),
             ("write:carts", true),
-            // Covered only by the union of two grants, which is not enough.
+            // Rejected: no single grant of the creator allows both read and write.
             ("read,write:carts", false),
             ("write:carts2", false),
             ("read:*", false),
@@ -411,8 +414,8 @@ mod tests {
             prop_assert_eq!(grant.to_string().parse(), Ok(grant));
         }
 
-        /// A created key never has more permissions than its creator, whichever grants are
-        /// requested.
+        /// An access key never has more permissions than the access key that created it, whichever
+        /// grants are requested.
         #[test]
         fn delegation_never_escalates_privileges(
             creator_grants in prop::collection::vec(any_grant(), 1..4),
@@ -434,7 +437,8 @@ mod tests {
             }
         }
 
-        /// A delegation chain never allows more than its first key does.
+        /// `covers` is transitive, so a chain of delegated access keys never allows more than the
+        /// first access key.
         #[test]
         fn covers_is_reflexive_and_transitive(a in any_grant(), b in any_grant(), c in any_grant()) {
             prop_assert!(a.covers(&a));

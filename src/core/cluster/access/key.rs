@@ -40,8 +40,8 @@ pub(super) static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
 pub(super) fn decode_base32<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     let has_expected_len = BASE32.decode_len(text.len()).ok() == Some(N);
-    let decoded = has_expected_len && BASE32.decode_mut(text.as_bytes(), &mut bytes).is_ok();
-    decoded.then_some(bytes)
+    let is_decoded = has_expected_len && BASE32.decode_mut(text.as_bytes(), &mut bytes).is_ok();
+    is_decoded.then_some(bytes)
 }
 
 /// The immutable id of an access key, formatted as 16 base32 characters.
@@ -98,8 +98,8 @@ pub struct Token {
 }
 
 impl Token {
-    /// Formats the token including its secret. It is shown only once, to the client that created
-    /// the key.
+    /// Formats the bearer token including its secret. The token is shown only once, to the client
+    /// that created the access key.
     pub fn reveal(&self) -> String {
         format!("{TOKEN_PREFIX}{}_{}", self.id, BASE32.encode(&self.secret.0))
     }
@@ -118,9 +118,9 @@ impl FromStr for Token {
 /// The credential that was used to create an access key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyCreator {
-    /// The key was created with the cluster secret.
+    /// The access key was created with the cluster secret.
     ClusterSecret,
-    /// The key was created with this parent key.
+    /// The access key was created with this parent access key.
     Key(KeyId),
 }
 
@@ -129,20 +129,21 @@ pub enum KeyCreator {
 pub struct AccessKey {
     /// A human-readable name, not necessarily unique.
     pub name: Arc<str>,
-    /// SHA-256 hash of the key's secret; see [`Secret::hash`].
+    /// SHA-256 hash of the access key's secret; see [`Secret::hash`].
     pub secret_hash: [u8; 32],
-    /// The key's permissions.
+    /// The access key's permissions.
     pub grants: Vec<Grant>,
-    /// Wall-clock expiry time, or `None` if the key never expires.
+    /// Wall-clock expiry time, or `None` if the access key never expires.
     pub expires_at_us: Option<u64>,
     pub created_by: KeyCreator,
     pub created_at_us: u64,
-    /// Rate limits for requests that use this key.
+    /// Rate limits for requests that use this access key.
     pub limits: RateLimits,
-    /// Whether the key was revoked. Revocation wins over concurrent changes to other settings.
+    /// Whether the access key was revoked. Revocation wins over concurrent changes to other
+    /// settings.
     pub is_revoked: bool,
-    /// For a revoked key, whether the keys that it created stay valid. This applies to keys created
-    /// up to `created_at_us`, which then holds the revocation time.
+    /// Whether the child access keys created with this revoked access key stay valid. If true,
+    /// `created_at_us` holds the revocation time, and only children created by then stay valid.
     pub keeps_children: bool,
     /// The encrypted secret for signing DynamoDB API requests, if the key has one.
     pub signing_secret: Option<EncryptedSecret>,
@@ -158,27 +159,27 @@ const CREATED_AT_SETTING: &str = "made_us";
 const LIMITS_SETTING: &str = "limits";
 const REVOKED_SETTING: &str = "revoked";
 const SIGNING_SETTING: &str = "signing";
-/// Value of the `revoked` setting if the keys created with the revoked key stay valid.
+/// Value of the `revoked` setting when revoking an access key leaves its child access keys valid.
 const REVOKED_WITHOUT_CASCADE: &str = "alone";
 
 impl AccessKey {
-    /// Returns whether `secret` is this key's secret, comparing in constant time.
+    /// Returns whether `secret` is this access key's secret, comparing in constant time.
     pub fn matches_secret(&self, secret: &Secret) -> bool {
         self.secret_hash.ct_eq(&secret.hash()).into()
     }
 
-    /// Returns whether the key has expired at `now_us`.
+    /// Returns whether the access key has expired at `now_us`.
     pub fn has_expired(&self, now_us: u64) -> bool {
         self.expires_at_us.is_some_and(|expires_at_us| expires_at_us <= now_us)
     }
 
-    /// Returns whether the key allows `action` on `scope`.
+    /// Returns whether the access key allows `action` on `scope`.
     pub fn allows(&self, action: Action, scope: Scope<'_>) -> bool {
         allows(&self.grants, action, scope)
     }
 
-    /// Returns the record that remains after revocation: enough to report the revocation to the
-    /// key's holder and to name the key in logs.
+    /// Returns the minimal record kept for a revoked access key: enough to report the revocation to
+    /// the holder and to name the access key in logs.
     pub(crate) fn to_revoked(&self, keeps_children: bool, now_us: u64) -> AccessKey {
         AccessKey {
             name: self.name.clone(),
@@ -194,8 +195,8 @@ impl AccessKey {
         }
     }
 
-    /// Applies the settings in which `changed` differs from `base`, the version that the client had
-    /// read.
+    /// Returns this access key with a client's edits applied. The edits are the differences between
+    /// `base`, which the client had read, and `changed`.
     pub(crate) fn with_changes(&self, base: &AccessKey, changed: &AccessKey) -> AccessKey {
         fn three_way_merge<T: PartialEq + Clone>(current: &T, base: &T, changed: &T) -> T {
             let is_changed = base != changed;
@@ -219,14 +220,14 @@ impl AccessKey {
         }
     }
 
-    /// Encodes the key as named JSON settings, as the catalog stores it.
+    /// Encodes the access key as the named JSON settings that the catalog stores.
     pub(crate) fn to_settings(&self) -> Vec<(Arc<str>, Arc<str>)> {
-        let allow: Vec<String> = self.grants.iter().map(Grant::to_string).collect();
+        let grants_setting: Vec<String> = self.grants.iter().map(Grant::to_string).collect();
         let created_by = match self.created_by {
             KeyCreator::ClusterSecret => Value::Null,
             KeyCreator::Key(id) => id.to_string().into(),
         };
-        let revoked = match (self.is_revoked, self.keeps_children) {
+        let revoked_setting = match (self.is_revoked, self.keeps_children) {
             (false, _) => Value::Null,
             (true, false) => true.into(),
             (true, true) => REVOKED_WITHOUT_CASCADE.into(),
@@ -235,12 +236,12 @@ impl AccessKey {
         let settings: [(&str, Value); 8] = [
             (NAME_SETTING, (*self.name).into()),
             (HASH_SETTING, BASE32.encode(&self.secret_hash).into()),
-            (GRANTS_SETTING, allow.into()),
+            (GRANTS_SETTING, grants_setting.into()),
             (EXPIRES_AT_SETTING, self.expires_at_us.into()),
             (CREATED_BY_SETTING, created_by),
             (CREATED_AT_SETTING, self.created_at_us.into()),
             (LIMITS_SETTING, limits),
-            (REVOKED_SETTING, revoked),
+            (REVOKED_SETTING, revoked_setting),
         ];
         let signing_secret =
             self.signing_secret.as_ref().map(|secret| (SIGNING_SETTING, secret.to_json()));
@@ -248,17 +249,17 @@ impl AccessKey {
         settings.map(|(name, value)| (name.into(), value.to_string().into())).collect()
     }
 
-    /// Decodes a key from its catalog settings. Returns `None` if a required setting is missing or
-    /// invalid.
+    /// Decodes an access key from its catalog settings. Returns `None` if a required setting is
+    /// missing or invalid.
     pub(crate) fn from_settings(settings: &Settings) -> Option<AccessKey> {
         let value = |name: &str| -> Value {
             let text = settings.get(name).map(|setting| &*setting.value);
             text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
         };
-        let allow = value(GRANTS_SETTING);
-        let grants = allow.as_array().into_iter().flatten();
+        let grants_setting = value(GRANTS_SETTING);
+        let grants = grants_setting.as_array().into_iter().flatten();
         let created_by = value(CREATED_BY_SETTING);
-        let expires = value(EXPIRES_AT_SETTING);
+        let expiry_setting = value(EXPIRES_AT_SETTING);
         Some(AccessKey {
             name: value(NAME_SETTING).as_str().unwrap_or_default().into(),
             secret_hash: value(HASH_SETTING).as_str().and_then(decode_base32)?,
@@ -267,7 +268,8 @@ impl AccessKey {
                 .take(MAX_GRANTS)
                 .collect(),
             // Fail closed: an unparsable expiry time counts as expired.
-            expires_at_us: (!expires.is_null()).then(|| expires.as_u64().unwrap_or(0)),
+            expires_at_us: (!expiry_setting.is_null())
+                .then(|| expiry_setting.as_u64().unwrap_or(0)),
             created_by: match created_by.as_str() {
                 None => KeyCreator::ClusterSecret,
                 Some(id) => KeyCreator::Key(id.parse().ok()?),
@@ -275,7 +277,7 @@ impl AccessKey {
             signing_secret: EncryptedSecret::from_json(&value(SIGNING_SETTING)),
             created_at_us: value(CREATED_AT_SETTING).as_u64().unwrap_or(0),
             limits: serde_json::from_value(value(LIMITS_SETTING)).unwrap_or_default(),
-            // Any non-null value of this setting means that the key is revoked.
+            // Treat any non-null `revoked` setting as a revocation of the access key.
             is_revoked: !value(REVOKED_SETTING).is_null(),
             keeps_children: value(REVOKED_SETTING) == REVOKED_WITHOUT_CASCADE,
         })
@@ -324,9 +326,9 @@ mod tests {
         assert!(key.matches_secret(&token().secret) && !key.matches_secret(&Secret([0; 32])));
         assert!(!key.has_expired(8) && key.has_expired(9));
         // A grant with an unknown action from a later release allows nothing.
-        let mut allow = settings[GRANTS_SETTING].clone();
-        allow.value = r#"["read:carts","fly:carts"]"#.into();
-        settings.insert(GRANTS_SETTING.into(), allow);
+        let mut grants_setting = settings[GRANTS_SETTING].clone();
+        grants_setting.value = r#"["read:carts","fly:carts"]"#.into();
+        settings.insert(GRANTS_SETTING.into(), grants_setting);
         let decoded = AccessKey::from_settings(&settings).expect("a key");
         assert_eq!(decoded.grants, key.grants);
         settings.remove(HASH_SETTING);

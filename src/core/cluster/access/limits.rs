@@ -22,8 +22,8 @@ use super::KeyId;
 
 /// Capacity of a token bucket, in seconds of its rate.
 const BURST_SECONDS: f64 = 10.0;
-/// Maximum number of token buckets per node, one for each rate-limited table or key in use. The
-/// fullest bucket is evicted first, since evicting a full bucket has no effect.
+/// Maximum number of token buckets per node, one for each rate-limited table or access key in use.
+/// The fullest bucket is evicted first, since a full bucket is equivalent to a new one.
 const MAX_BUCKETS: usize = 20_000;
 /// Maximum number of buckets in a usage report to other nodes. The most heavily used ones are
 /// included.
@@ -132,8 +132,8 @@ impl<'de> Deserialize<'de> for RateLimits {
             /// `none`.
             fn visit_str<E: de::Error>(self, text: &str) -> Result<RateLimits, E> {
                 let mut limits = RateLimits::default();
-                let to_array = text.split(',').map(str::trim);
-                for part in to_array.filter(|part| !part.is_empty() && *part != "none") {
+                let parts = text.split(',').map(str::trim);
+                for part in parts.filter(|part| !part.is_empty() && *part != "none") {
                     let (name, value) = part
                         .split_once('=')
                         .ok_or_else(|| E::invalid_value(de::Unexpected::Str(part), &self))?;
@@ -196,10 +196,10 @@ pub struct LimitExceeded {
 /// A token bucket, stored as the tokens consumed and not yet refilled for each limit.
 #[derive(Clone, Copy, Debug, Default)]
 struct TokenBucket {
-    consumed: [f64; 3],
+    consumed_tokens: [f64; 3],
     refilled_at_ms: u64,
     /// Local usage since the last report to the other nodes.
-    unreported: Usage,
+    unreported_usage: Usage,
 }
 
 impl TokenBucket {
@@ -207,13 +207,14 @@ impl TokenBucket {
     fn refill(&mut self, limits: &RateLimits, now_ms: u64) {
         let elapsed_secs = now_ms.saturating_sub(self.refilled_at_ms) as f64 / 1000.0;
         self.refilled_at_ms = self.refilled_at_ms.max(now_ms);
-        for (consumed, rate) in self.consumed.iter_mut().zip(limits.rates()) {
-            *consumed = rate.map_or(0.0, |rate| (*consumed - elapsed_secs * rate as f64).max(0.0));
+        for (consumed_tokens, rate) in self.consumed_tokens.iter_mut().zip(limits.rates()) {
+            *consumed_tokens =
+                rate.map_or(0.0, |rate| (*consumed_tokens - elapsed_secs * rate as f64).max(0.0));
         }
     }
 
     fn check(&self, limits: &RateLimits, usage: Usage) -> Result<(), LimitExceeded> {
-        let requested = [
+        let requested_tokens = [
             usage.reads,
             usage.writes,
             // The size of a read is not known in advance, so require only that the byte bucket is
@@ -221,13 +222,14 @@ impl TokenBucket {
             usage.bytes.max(1),
         ];
         for (index, rate) in limits.rates().into_iter().enumerate() {
-            let Some(rate) = rate.filter(|_| requested[index] > 0) else {
+            let Some(rate) = rate.filter(|_| requested_tokens[index] > 0) else {
                 continue;
             };
             let capacity = BURST_SECONDS * rate as f64;
-            // A full bucket admits a request that exceeds its capacity.
-            let required = (requested[index] as f64).min(capacity);
-            let deficit = required - (capacity - self.consumed[index]);
+            // Cap the required tokens at the capacity, so that a full bucket admits a request of
+            // any size.
+            let required_tokens = (requested_tokens[index] as f64).min(capacity);
+            let deficit = required_tokens - (capacity - self.consumed_tokens[index]);
             if deficit > 0.0 {
                 return Err(LimitExceeded {
                     limit: LIMIT_NAMES[index],
@@ -240,8 +242,8 @@ impl TokenBucket {
     }
 
     fn consume(&mut self, usage: Usage) {
-        for (consumed, used) in self.consumed.iter_mut().zip(usage.to_array()) {
-            *consumed += used as f64;
+        for (consumed_tokens, amount) in self.consumed_tokens.iter_mut().zip(usage.to_array()) {
+            *consumed_tokens += amount as f64;
         }
     }
 }
@@ -275,7 +277,7 @@ impl TokenBuckets {
         for (id, _, usage) in charges {
             let bucket = self.bucket(*id, now_ms);
             bucket.consume(*usage);
-            bucket.unreported.add(*usage);
+            bucket.unreported_usage.add(*usage);
         }
     }
 
@@ -288,32 +290,32 @@ impl TokenBuckets {
 
     fn evict_fullest(&mut self) {
         let buckets = self.0.iter();
-        let fullest = buckets.min_by(|(_, one), (_, other)| {
-            let consumed = |bucket: &TokenBucket| bucket.consumed.iter().sum::<f64>();
-            consumed(one).total_cmp(&consumed(other))
+        let fullest_bucket = buckets.min_by(|(_, one), (_, other)| {
+            let consumed_tokens = |bucket: &TokenBucket| bucket.consumed_tokens.iter().sum::<f64>();
+            consumed_tokens(one).total_cmp(&consumed_tokens(other))
         });
-        if let Some(id) = fullest.map(|(id, _)| *id) {
+        if let Some(id) = fullest_bucket.map(|(id, _)| *id) {
             self.0.remove(&id);
         }
     }
 
     /// Returns the local usage since the last call, to be reported to the other nodes.
     pub fn take_usage_report(&mut self) -> Vec<(BucketId, Usage)> {
-        let used = self.0.iter_mut().filter_map(|(id, bucket)| {
-            let unreported = std::mem::take(&mut bucket.unreported);
-            (unreported != Usage::default()).then_some((*id, unreported))
+        let usage_report = self.0.iter_mut().filter_map(|(id, bucket)| {
+            let unreported_usage = std::mem::take(&mut bucket.unreported_usage);
+            (unreported_usage != Usage::default()).then_some((*id, unreported_usage))
         });
-        let mut used: Vec<(BucketId, Usage)> = used.collect();
-        if used.len() > MAX_REPORTED_BUCKETS {
-            used.sort_by_key(|(_, usage)| std::cmp::Reverse(usage.reads + usage.writes));
-            used.truncate(MAX_REPORTED_BUCKETS);
+        let mut usage_report: Vec<(BucketId, Usage)> = usage_report.collect();
+        if usage_report.len() > MAX_REPORTED_BUCKETS {
+            usage_report.sort_by_key(|(_, usage)| std::cmp::Reverse(usage.reads + usage.writes));
+            usage_report.truncate(MAX_REPORTED_BUCKETS);
         }
-        used
+        usage_report
     }
 
     /// Deducts another node's reported usage from the local buckets.
-    pub fn apply_usage_report(&mut self, used: &[(BucketId, Usage)], now_ms: u64) {
-        for (id, usage) in used.iter().take(MAX_REPORTED_BUCKETS) {
+    pub fn apply_usage_report(&mut self, usage_report: &[(BucketId, Usage)], now_ms: u64) {
+        for (id, usage) in usage_report.iter().take(MAX_REPORTED_BUCKETS) {
             self.bucket(*id, now_ms).consume(*usage);
         }
     }
@@ -348,10 +350,10 @@ mod tests {
             if now_ms.is_multiple_of(1000) {
                 let reports: Vec<_> =
                     nodes.iter_mut().map(TokenBuckets::take_usage_report).collect();
-                for (sender, used) in reports.iter().enumerate() {
+                for (sender, usage_report) in reports.iter().enumerate() {
                     let others =
                         nodes.iter_mut().enumerate().filter(|(receiver, _)| *receiver != sender);
-                    others.for_each(|(_, node)| node.apply_usage_report(used, now_ms));
+                    others.for_each(|(_, node)| node.apply_usage_report(usage_report, now_ms));
                 }
             }
         }
@@ -374,32 +376,33 @@ mod tests {
     #[test]
     fn full_bucket_admits_oversized_request_and_goes_into_debt() {
         let mut buckets = TokenBuckets::default();
-        let mut get =
+        let mut admit_reads =
             |count, now_ms| buckets.admit(&[(TABLE, read_limit(10), read_usage(count))], now_ms);
-        assert_eq!(get(1000, 0), Ok(()));
-        let (index, exceeded) = get(1, 0).expect_err("limit exceeded");
+        assert_eq!(admit_reads(1000, 0), Ok(()));
+        let (index, exceeded) = admit_reads(1, 0).expect_err("limit exceeded");
         assert_eq!((index, exceeded.limit, exceeded.rate), (0, "reads_per_second", 10));
         // 1,000 reads against a capacity of 100 leave a debt of 900. At 10 per second it is repaid
         // after 90 s, and one more token takes 100 ms.
         assert_eq!(exceeded.retry_after_ms, 90_100);
-        assert!(get(1, 90_099).is_err());
-        assert_eq!(get(1, 90_100), Ok(()));
+        assert!(admit_reads(1, 90_099).is_err());
+        assert_eq!(admit_reads(1, 90_100), Ok(()));
     }
 
     #[test]
     fn rejected_request_charges_no_bucket() {
         let mut buckets = TokenBuckets::default();
         let other = BucketId(2);
-        let both = |count| {
+        let charges_for_both_buckets = |count| {
             [(other, read_limit(10), read_usage(count)), (TABLE, read_limit(1), read_usage(count))]
         };
-        assert_eq!(buckets.admit(&both(10), 0), Ok(()));
+        assert_eq!(buckets.admit(&charges_for_both_buckets(10), 0), Ok(()));
         for _ in 0..100 {
-            let (index, _) = buckets.admit(&both(1), 0).expect_err("limit exceeded");
+            let (index, _) =
+                buckets.admit(&charges_for_both_buckets(1), 0).expect_err("limit exceeded");
             assert_eq!(index, 1);
         }
-        assert_eq!(buckets.admit(&both(90)[..1], 0), Ok(()));
-        assert!(buckets.admit(&both(1)[..1], 0).is_err());
+        assert_eq!(buckets.admit(&charges_for_both_buckets(90)[..1], 0), Ok(()));
+        assert!(buckets.admit(&charges_for_both_buckets(1)[..1], 0).is_err());
         // Writes are limited separately from reads.
         let write = Usage { writes: 1, ..Usage::default() };
         assert_eq!(buckets.admit(&[(TABLE, read_limit(1), write)], 0), Ok(()));
@@ -408,21 +411,25 @@ mod tests {
     #[test]
     fn rate_limits_parse_from_json_and_flag_syntax() {
         let parse = |json: &str| serde_json::from_str::<RateLimits>(json);
-        let both = RateLimits { bytes_per_second: Some(1 << 20), ..read_limit(100) };
+        let read_and_byte_limits =
+            RateLimits { bytes_per_second: Some(1 << 20), ..read_limit(100) };
         for input in [
             r#"{"reads_per_second": 100, "bytes_per_second": "1MiB"}"#,
             r#"{"reads_per_second": "100", "bytes_per_second": 1048576, "writes_per_second": null}"#,
             r#""bytes_per_second=1MiB, reads_per_second=100""#,
         ] {
-            assert_eq!(parse(input).expect(input), both, "{input}");
+            assert_eq!(parse(input).expect(input), read_and_byte_limits, "{input}");
         }
         assert_eq!(parse("\"none\"").expect("none"), RateLimits::default());
-        let serialized = serde_json::to_string(&both).expect("JSON");
-        assert_eq!(parse(&serialized).expect("the same"), both);
+        let serialized = serde_json::to_string(&read_and_byte_limits).expect("JSON");
+        assert_eq!(parse(&serialized).expect("the same"), read_and_byte_limits);
         for invalid in [r#"{"reads": 1}"#, r#"{"reads_per_second": 0}"#, "3", "\"100\""] {
             assert!(parse(invalid).is_err(), "{invalid}");
         }
-        assert!(both.are_within(&read_limit(100)) && !read_limit(100).are_within(&both));
+        assert!(
+            read_and_byte_limits.are_within(&read_limit(100))
+                && !read_limit(100).are_within(&read_and_byte_limits)
+        );
     }
 
     #[test]

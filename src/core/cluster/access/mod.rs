@@ -1,8 +1,8 @@
 //! Access control: access keys and their permissions.
 //!
-//! Guarantees: authorization depends only on the key and the request, so every node decides
-//! locally. A key never has more permissions than the key that created it ([`check_delegation`]).
-//! The catalog replicates keys, and the API layer checks them.
+//! Guarantees: authorization depends only on the access key and the request, so every node decides
+//! locally. An access key never has more permissions than the access key that created it
+//! ([`check_delegation`]). The catalog replicates access keys, and the API layer checks them.
 
 mod grant;
 mod key;

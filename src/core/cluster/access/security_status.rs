@@ -46,7 +46,8 @@ pub struct SecurityStatus {
 impl SecurityStatus {
     /// Returns the fingerprints of the configured secrets in hex, for display.
     pub fn fingerprints(&self) -> Vec<String> {
-        let configured = self.secret_fingerprints.iter().filter(|secret| **secret != 0);
-        configured.map(|secret| format!("{secret:08x}")).collect()
+        let configured_fingerprints =
+            self.secret_fingerprints.iter().filter(|secret| **secret != 0);
+        configured_fingerprints.map(|secret| format!("{secret:08x}")).collect()
     }
 }

@@ -14,9 +14,9 @@ use super::key::{BASE32, KeyId, Secret, decode_base32};
 /// Prefix of AWS-style access key ids, which must be alphanumeric.
 const AWS_KEY_ID_PREFIX: &str = "KFAK";
 
-/// The one-time pad that encrypts one signing secret under one cluster secret: the cluster secret's
-/// fingerprint, and 32 bytes derived from it and the access key id. The pad never encrypts anything
-/// else, because a signing secret never changes.
+/// The one-time pad that encrypts one signing secret under one cluster secret. Holds the cluster
+/// secret's fingerprint, and 32 bytes derived from the cluster secret and the access key id. The
+/// pad is never reused, because a signing secret never changes.
 pub type OneTimePad = (u32, [u8; 32]);
 
 /// A signing secret, encrypted once per cluster secret and indexed by that secret's fingerprint.
@@ -41,8 +41,9 @@ impl EncryptedSecret {
         pads.iter().find_map(decrypt)
     }
 
-    /// Encrypts the secret with all of `pads`, and keeps other ciphertexts only if their cluster
-    /// secret `is_used`. Returns `None` if no pad can decrypt it.
+    /// Re-encrypts the signing secret with each of `pads`. Other ciphertexts are kept only if
+    /// `is_used` accepts their cluster secret's fingerprint. Returns `None` if no pad can decrypt
+    /// the signing secret.
     pub fn reencrypted(&self, pads: &[OneTimePad], is_used: impl Fn(u32) -> bool) -> Option<Self> {
         let mut reencrypted = EncryptedSecret::new(&self.decrypt(pads)?, pads);
         let still_used = self.0.iter().filter(|(fingerprint, _)| is_used(**fingerprint));
@@ -93,16 +94,25 @@ mod tests {
 
     #[test]
     fn signing_secret_survives_cluster_secret_rotation() {
-        let (secret, old, new) = (Secret([7; 32]), (1, [1; 32]), (2, [2; 32]));
-        let encrypted = EncryptedSecret::new(&secret, &[old]);
+        let (secret, old_pad, new_pad) = (Secret([7; 32]), (1, [1; 32]), (2, [2; 32]));
+        let encrypted = EncryptedSecret::new(&secret, &[old_pad]);
         assert!(!encrypted.to_json().to_string().contains(&secret.to_aws_secret_access_key()));
-        assert_eq!(encrypted.reencrypted(&[new], |_| true), None);
-        let both = encrypted.reencrypted(&[old, new], |_| true).expect("the secret decrypts");
-        // A node with only one cluster secret keeps the other ciphertext for the nodes that use it.
-        assert_eq!(both.reencrypted(&[old], |_| true).as_ref(), Some(&both));
-        let new_only =
-            both.reencrypted(&[new], |fingerprint| fingerprint == 2).expect("the secret decrypts");
-        assert_eq!((new_only.decrypt(&[old]), new_only.decrypt(&[new])), (None, Some(secret)));
+        assert_eq!(encrypted.reencrypted(&[new_pad], |_| true), None);
+        let encrypted_with_both =
+            encrypted.reencrypted(&[old_pad, new_pad], |_| true).expect("the secret decrypts");
+        // Re-encrypting with only the old cluster secret keeps the ciphertext for the new secret,
+        // which other nodes use.
+        assert_eq!(
+            encrypted_with_both.reencrypted(&[old_pad], |_| true).as_ref(),
+            Some(&encrypted_with_both)
+        );
+        let new_only = encrypted_with_both
+            .reencrypted(&[new_pad], |fingerprint| fingerprint == 2)
+            .expect("the secret decrypts");
+        assert_eq!(
+            (new_only.decrypt(&[old_pad]), new_only.decrypt(&[new_pad])),
+            (None, Some(secret))
+        );
         assert_eq!(EncryptedSecret::from_json(&new_only.to_json()), Some(new_only));
     }
 }

@@ -29,8 +29,8 @@ pub enum TableApi {
 }
 
 impl TableApi {
-    /// Returns whether serde should omit the setting. The default is omitted because earlier
-    /// releases do not know it.
+    /// Returns whether this is the default API. Serialization omits the default because earlier
+    /// releases do not know the `api` setting.
     pub(super) fn is_default(&self) -> bool {
         *self == TableApi::default()
     }

@@ -23,8 +23,8 @@ pub enum CatalogChange {
     SetTable {
         name: Arc<str>,
         definition: TableDefinition,
-        /// The definition that the operator had read. If set, only the settings that differ from it
-        /// are updated.
+        /// The table definition that the operator had read. If set, only the settings in which
+        /// `definition` differs from this base are updated.
         base: Option<Box<TableDefinition>>,
     },
     /// Drops a table.
@@ -43,13 +43,14 @@ pub enum CatalogChange {
     SetKey {
         id: KeyId,
         key: Box<AccessKey>,
-        /// The version of the key that the operator had read, or `None` to create the key.
+        /// The access key as the operator had read it before editing, or `None` to create the
+        /// access key.
         base: Option<Box<AccessKey>>,
     },
     /// Revokes access keys permanently.
     RevokeKeys {
         ids: BTreeSet<KeyId>,
-        /// Whether keys created with the revoked keys stay valid.
+        /// Whether child access keys, created with the revoked access keys, stay valid.
         keeps_children: bool,
     },
 }
@@ -65,11 +66,11 @@ pub struct ChangeOrigin {
 /// The result of applying a catalog change.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ChangeOutcome {
-    /// Whether the change created the table, reconciler or key.
-    pub created: bool,
+    /// Whether the change created the table, reconciler or access key.
+    pub was_created: bool,
     /// False if the change was a no-op.
-    pub changed: bool,
-    /// For a reconciler change, the digest that was current before it.
+    pub was_changed: bool,
+    /// For a reconciler change, the digest of the module that was current before the change.
     pub previous_digest: Option<Digest>,
     pub current_digest: Option<Digest>,
     /// For an access key change, the names of the members that have not acknowledged it.
@@ -113,7 +114,7 @@ pub enum CatalogChangeError {
         feature: Arc<str>,
         /// The first format version that supports the feature.
         min_version: u32,
-        /// Names of the members that do not support that version. Never empty.
+        /// Names of the members that do not support format version `min_version`. Never empty.
         nodes: Vec<Arc<str>>,
     },
     #[error(
@@ -182,8 +183,9 @@ impl CatalogChange {
         }
     }
 
-    /// Returns whether the change must reach a majority of nodes to succeed. Creating or updating
-    /// an access key need not: the operator gets the list of nodes that have not acknowledged it.
+    /// Returns whether the change must reach a majority of nodes to succeed. False for creating or
+    /// updating an access key, which instead reports the nodes that have not acknowledged the
+    /// change.
     pub fn needs_majority(&self) -> bool {
         !matches!(self, CatalogChange::SetKey { .. })
     }
@@ -204,8 +206,8 @@ impl CatalogChange {
 }
 
 impl Catalog {
-    /// Checks that `change` is currently valid. Returns the modules that it deploys, which a
-    /// majority of nodes must store before it is applied.
+    /// Checks that `change` is currently valid. Returns the digests of the modules that a majority
+    /// of nodes must store before the change is applied.
     pub fn validate_change(
         &self,
         change: &CatalogChange,
@@ -243,8 +245,9 @@ impl Catalog {
             }
             CatalogChange::DeleteReconciler { name } => {
                 let existing = self.reconciler(name).ok_or(CatalogChangeError::NoSuchReconciler)?;
-                let built_in = |module: &ModuleInfo| module.lawfulness == LawCheckResult::BuiltIn;
-                if existing.modules.iter().any(built_in) {
+                let is_built_in =
+                    |module: &ModuleInfo| module.lawfulness == LawCheckResult::BuiltIn;
+                if existing.modules.iter().any(is_built_in) {
                     return Err(CatalogChangeError::BuiltIn { name: name.clone() });
                 }
                 let tables: Vec<Arc<str>> = self.tables_using(name).cloned().collect();
@@ -351,20 +354,20 @@ impl Catalog {
         let mut outcome = ChangeOutcome::default();
         match change {
             CatalogChange::SetTable { name, definition, base } => {
-                outcome.created = self.table(name).is_none();
-                let before = self.table(name).cloned();
-                if before.as_ref() != Some(definition) {
+                outcome.was_created = self.table(name).is_none();
+                let previous_definition = self.table(name).cloned();
+                if previous_definition.as_ref() != Some(definition) {
                     self.change_table(name, base.as_deref(), definition.clone());
                 }
-                outcome.changed = before.as_ref() != self.table(name);
+                outcome.was_changed = previous_definition.as_ref() != self.table(name);
             }
-            CatalogChange::DeleteTable { name } => outcome.changed = self.delete_table(name),
+            CatalogChange::DeleteTable { name } => outcome.was_changed = self.delete_table(name),
             CatalogChange::SetReconciler { name, module } => {
                 outcome.previous_digest = self.reconciler(name).map(|existing| existing.current);
-                outcome.created = outcome.previous_digest.is_none();
+                outcome.was_created = outcome.previous_digest.is_none();
                 outcome.current_digest = Some(module.digest);
-                outcome.changed = outcome.previous_digest != outcome.current_digest;
-                if outcome.changed {
+                outcome.was_changed = outcome.previous_digest != outcome.current_digest;
+                if outcome.was_changed {
                     if !self.set_reconciler(name, module.clone()) {
                         return Err(too_many_versions(name));
                     }
@@ -379,11 +382,11 @@ impl Catalog {
             CatalogChange::AddModule { name, module } => {
                 let existing = self.reconciler(name);
                 outcome.previous_digest = existing.map(|existing| existing.current);
-                outcome.created = existing.is_none();
+                outcome.was_created = existing.is_none();
                 outcome.current_digest = outcome.previous_digest.or(Some(module.digest));
-                outcome.changed =
+                outcome.was_changed =
                     existing.is_none_or(|existing| existing.module(module.digest).is_none());
-                if outcome.changed
+                if outcome.was_changed
                     && !self.add_module(name, module.clone(), outcome.previous_digest)
                 {
                     return Err(too_many_versions(name));
@@ -392,8 +395,8 @@ impl Catalog {
             CatalogChange::RollBack { name, .. } => {
                 outcome.previous_digest = self.reconciler(name).map(|existing| existing.current);
                 outcome.current_digest = required_modules.first().copied();
-                outcome.changed = outcome.previous_digest != outcome.current_digest;
-                if let Some(digest) = outcome.current_digest.filter(|_| outcome.changed) {
+                outcome.was_changed = outcome.previous_digest != outcome.current_digest;
+                if let Some(digest) = outcome.current_digest.filter(|_| outcome.was_changed) {
                     self.roll_back_reconciler(name, digest);
                     self.record_deployment(
                         name,
@@ -405,7 +408,7 @@ impl Catalog {
             }
             CatalogChange::DeleteReconciler { name } => {
                 outcome.previous_digest = self.reconciler(name).map(|existing| existing.current);
-                outcome.changed = self.delete_reconciler(name);
+                outcome.was_changed = self.delete_reconciler(name);
                 self.merge_histories(&Catalog::default());
             }
             CatalogChange::SetKey { id, key, base } => {
@@ -418,8 +421,8 @@ impl Catalog {
         Ok(outcome)
     }
 
-    /// Returns the catalog entries that `change` touches, which must be replicated for it to be
-    /// durable.
+    /// Returns a partial catalog with only the entries that `change` touches, for replicating the
+    /// change to other nodes.
     pub fn delta_for(&self, change: &CatalogChange) -> Catalog {
         let mut delta = Catalog::default();
         let reconciler = match change {

@@ -26,8 +26,8 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// Returns whether serde should omit the setting. The default is omitted because earlier
-    /// releases do not know it.
+    /// Returns whether this is the default consistency. Serialization omits the default because
+    /// earlier releases do not know the `consistency` setting.
     pub(super) fn is_default(&self) -> bool {
         *self == Consistency::default()
     }
@@ -150,22 +150,23 @@ mod tests {
         let with_ttl =
             parse(json!({"consistency": "strict", "expire_after": "30s"})).expect("fine");
         assert_eq!(with_ttl.normalized().expire_after, Some(30_000));
-        let preserved = json!({"consistency": "strict", "changes": "7d", "restoring": "run",
+        let applicable_settings = json!({"consistency": "strict", "changes": "7d", "restoring": "run",
             "moved_to": "other"});
-        let preserved = parse(preserved).expect("fine");
-        assert_eq!(preserved.clone().normalized(), preserved);
-        let minimal = parse(json!({"consistency": "strict", "max_value_bytes": 7})).expect("fine");
-        assert!(minimal.is_strict());
-        let serialized = Value::Object(minimal.to_json());
+        let applicable_settings = parse(applicable_settings).expect("fine");
+        assert_eq!(applicable_settings.clone().normalized(), applicable_settings);
+        let minimal_definition =
+            parse(json!({"consistency": "strict", "max_value_bytes": 7})).expect("fine");
+        assert!(minimal_definition.is_strict());
+        let serialized = Value::Object(minimal_definition.to_json());
         assert_eq!(
             serialized,
             json!({"consistency": "strict", "max_value_bytes": 7, "reconciler": "none",
                 "sort_keys": false, "check_values": false})
         );
-        assert_eq!(parse(serialized), Ok(minimal.clone()));
-        let redundant = json!({"consistency": "strict", "max_value_bytes": 7, "r": "quorum",
+        assert_eq!(parse(serialized), Ok(minimal_definition.clone()));
+        let redundant_settings = json!({"consistency": "strict", "max_value_bytes": 7, "r": "quorum",
             "w": "quorum", "quorum": "strict", "reconciler": "none"});
-        assert_eq!(parse(redundant), Ok(minimal));
+        assert_eq!(parse(redundant_settings), Ok(minimal_definition));
     }
 
     #[test]

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 /// A versioned setting. In a conflict, the higher version wins, then the greater value.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Setting {
-    /// The entry version that last changed this setting.
+    /// The catalog entry's change counter at the time this setting last changed.
     pub version: u64,
     /// The value as JSON. `null` selects the default.
     pub value: Arc<str>,
@@ -34,8 +34,8 @@ pub type Settings = BTreeMap<Arc<str>, Setting>;
 pub struct CatalogEntry {
     /// Starts at 1 and increases each time the name is recreated after a deletion.
     pub generation: u64,
-    /// Change counter within the generation. 0 is a config file's initial proposal, which loses to
-    /// any change by an operator.
+    /// Counts changes since the entry was last created. 0 marks an initial value from a config
+    /// file, which loses to any change by an operator.
     pub version: u64,
     /// The settings, or `None` if the entry was deleted.
     pub settings: Option<Settings>,
@@ -52,8 +52,8 @@ impl CatalogEntry {
         CatalogEntry { generation, version, settings: Some(settings.collect()) }
     }
 
-    /// Sets `values` under the next version and keeps all other settings. A deleted entry starts a
-    /// new generation.
+    /// Sets `values`, keeps all other settings and increments the entry's version. A deleted entry
+    /// is recreated with the next `generation` number.
     pub fn update(&mut self, values: impl IntoIterator<Item = (Arc<str>, Arc<str>)>) {
         let Some(settings) = &mut self.settings else {
             *self = CatalogEntry::new(self.generation.saturating_add(1), 1, values);
@@ -75,8 +75,9 @@ impl CatalogEntry {
         existed
     }
 
-    /// Merges `other` into this entry. A higher generation wins, then a deletion; otherwise the
-    /// newer version of each setting wins. Returns whether anything changed.
+    /// Merges `other` into this entry, and returns whether anything changed. A recreated entry
+    /// (higher `generation`) wins outright, then a deletion. Otherwise each setting takes the value
+    /// with the higher version.
     pub fn merge(&mut self, other: &CatalogEntry) -> bool {
         let precedence = |entry: &CatalogEntry| (entry.generation, entry.settings.is_none());
         if precedence(self) != precedence(other) {
@@ -97,8 +98,8 @@ impl CatalogEntry {
                 merged.insert(name.clone(), setting.clone());
             }
         }
-        // Give the result a higher version than any input with different values, so that 0.1 nodes
-        // adopt it.
+        // Give the merged entry a higher version than any input with different values, because
+        // nodes running kinfold 0.1 adopt only the highest-versioned entry.
         let superseding_version = |entry: &CatalogEntry, settings: &Settings| {
             let differs = !same_values(settings, &merged);
             entry.version.saturating_add(u64::from(differs))
@@ -131,9 +132,9 @@ mod tests {
     }
 
     fn with_setting(entry: &CatalogEntry, name: &str, value: &str) -> CatalogEntry {
-        let mut changed = entry.clone();
-        changed.update([(text(name), text(value))]);
-        changed
+        let mut updated_entry = entry.clone();
+        updated_entry.update([(text(name), text(value))]);
+        updated_entry
     }
 
     fn merged(one: &CatalogEntry, other: &CatalogEntry) -> CatalogEntry {
@@ -155,11 +156,11 @@ mod tests {
     fn concurrent_changes_merge_into_higher_version() {
         let (a, b) =
             (with_setting(&initial_entry(), "n", "5"), with_setting(&initial_entry(), "w", "1"));
-        let combined = merged(&a, &b);
-        assert_eq!((value(&combined, "n"), value(&combined, "w")), (Some("5"), Some("1")));
-        assert!(combined.version > a.version && combined.version > b.version);
-        assert_eq!(combined, merged(&b, &a));
-        assert_eq!(combined, merged(&combined, &a));
+        let merged_entry = merged(&a, &b);
+        assert_eq!((value(&merged_entry, "n"), value(&merged_entry, "w")), (Some("5"), Some("1")));
+        assert!(merged_entry.version > a.version && merged_entry.version > b.version);
+        assert_eq!(merged_entry, merged(&b, &a));
+        assert_eq!(merged_entry, merged(&merged_entry, &a));
         // A merge result that equals one of its inputs keeps that input's version.
         assert_eq!(merged(&a, &initial_entry()), a);
         assert_eq!(merged(&initial_entry(), &a), a);
@@ -167,21 +168,22 @@ mod tests {
 
     #[test]
     fn unknown_setting_survives_updates() {
-        let newer = with_setting(&initial_entry(), "from_the_future", "{\"deep\":[1]}");
-        let changed = with_setting(&newer, "n", "4");
-        assert_eq!(value(&changed, "from_the_future"), Some("{\"deep\":[1]}"));
+        let entry_with_unknown_setting =
+            with_setting(&initial_entry(), "from_the_future", "{\"deep\":[1]}");
+        let updated_entry = with_setting(&entry_with_unknown_setting, "n", "4");
+        assert_eq!(value(&updated_entry, "from_the_future"), Some("{\"deep\":[1]}"));
     }
 
     #[test]
     fn deletion_wins_over_updates_and_recreation_over_both() {
-        let mut deleted = initial_entry();
-        assert!(deleted.delete() && !deleted.delete());
-        let changed = with_setting(&with_setting(&initial_entry(), "n", "4"), "n", "5");
-        assert_eq!(merged(&changed, &deleted), deleted);
-        let recreated = with_setting(&deleted, "n", "1");
-        assert_eq!((recreated.generation, recreated.version), (2, 1));
-        assert_eq!(value(&recreated, "w"), None, "old settings are not inherited");
-        assert_eq!(merged(&recreated, &changed), recreated);
+        let mut deleted_entry = initial_entry();
+        assert!(deleted_entry.delete() && !deleted_entry.delete());
+        let updated_entry = with_setting(&with_setting(&initial_entry(), "n", "4"), "n", "5");
+        assert_eq!(merged(&updated_entry, &deleted_entry), deleted_entry);
+        let recreated_entry = with_setting(&deleted_entry, "n", "1");
+        assert_eq!((recreated_entry.generation, recreated_entry.version), (2, 1));
+        assert_eq!(value(&recreated_entry, "w"), None, "old settings are not inherited");
+        assert_eq!(merged(&recreated_entry, &updated_entry), recreated_entry);
     }
 
     /// A local change on one of three nodes, or a gossip message between two of them.
@@ -216,10 +218,10 @@ mod tests {
                     }
                     ModelStep::Gossip(receiver, sender) => {
                         let received = nodes[sender].clone();
-                        let combined = merged(&nodes[receiver], &received);
-                        prop_assert_eq!(&combined, &merged(&received, &nodes[receiver]));
-                        prop_assert_eq!(&combined, &merged(&combined, &received));
-                        nodes[receiver] = combined;
+                        let merged_entry = merged(&nodes[receiver], &received);
+                        prop_assert_eq!(&merged_entry, &merged(&received, &nodes[receiver]));
+                        prop_assert_eq!(&merged_entry, &merged(&merged_entry, &received));
+                        nodes[receiver] = merged_entry;
                     }
                 }
             }

@@ -79,8 +79,8 @@ impl Catalog {
         let local: BTreeSet<EntryDigest> = self.entry_digests().into_iter().collect();
         let remote: BTreeSet<EntryDigest> = remote.iter().copied().collect();
         let ids = |entries: &BTreeSet<EntryDigest>, others: &BTreeSet<EntryDigest>| {
-            let differing = entries.difference(others);
-            differing.map(|(id, _)| *id).collect()
+            let differing_entries = entries.difference(others);
+            differing_entries.map(|(id, _)| *id).collect()
         };
         (ids(&local, &remote), ids(&remote, &local))
     }

@@ -38,7 +38,7 @@ impl DeployAction {
 /// One upload or rollback of a reconciler. The field order defines the sort order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct HistoryEntry {
-    /// The generation of the reconciler's name; see [`super::Register`].
+    /// Counts how many times a reconciler of this name has been created; see [`super::Register`].
     pub generation: u64,
     /// Wall-clock time on the node that accepted the change, in microseconds since the Unix epoch.
     pub at_us: u64,
@@ -65,16 +65,17 @@ impl Catalog {
         self.histories.get(name).into_iter().flatten()
     }
 
-    /// Returns the default rollback target: the most recently current other version that the
-    /// reconciler still has, or `None` if there is none.
+    /// Returns the default rollback target: the retained module version that was last in use before
+    /// the current one, or `None` if there is no other version.
     pub fn previous_digest(&self, name: &str) -> Option<Digest> {
         let definition = self.reconciler(name)?;
         let is_candidate =
             |digest: &Digest| *digest != definition.current && definition.module(*digest).is_some();
-        let from_history = self.history(name).rev().map(|entry| entry.digest);
-        // Built-in modules have no upload in the history, so they are considered last.
-        let newest_first = definition.modules.iter().rev().map(|module| module.digest);
-        from_history.chain(newest_first).find(is_candidate)
+        let history_digests = self.history(name).rev().map(|entry| entry.digest);
+        // Fall back to all retained modules, newest first, because built-in modules have no upload
+        // in the history.
+        let retained_digests = definition.modules.iter().rev().map(|module| module.digest);
+        history_digests.chain(retained_digests).find(is_candidate)
     }
 
     /// Appends the reconciler's current version to its history.
@@ -111,14 +112,14 @@ impl Catalog {
         let mut names: Vec<Arc<str>> = other.histories.keys().cloned().collect();
         names.extend(self.histories.keys().cloned());
         for name in names {
-            let before = self.histories.get(&name).cloned();
+            let previous_history = self.histories.get(&name).cloned();
             if let Some(remote) = other.histories.get(&name) {
                 let local = self.histories.entry(name.clone()).or_default();
                 local.extend(remote.iter().cloned());
                 truncate_history(local);
             }
             self.prune_old_generations(&name);
-            changed |= before != self.histories.get(&name).cloned();
+            changed |= previous_history != self.histories.get(&name).cloned();
         }
         changed
     }

@@ -22,7 +22,8 @@ use super::table_spec::{NAME_RULE, is_valid_long_name};
 /// Maximum number of indexes per table, equal to DynamoDB's limit on global indexes. One write may
 /// update every index.
 pub const MAX_INDEXES: usize = 20;
-/// Maximum length of an index's JSON pointer, in bytes. Every Raft group stores it.
+/// Maximum length of an index's JSON pointer, in bytes. Kept small because every Raft group stores
+/// the pointer.
 const MAX_POINTER_BYTES: usize = 256;
 /// Internal settings that record the table version at which the history and each index were
 /// created. They are hidden from users.
@@ -166,11 +167,11 @@ impl From<Indexes> for Value {
     }
 }
 
-/// The table versions at which the change history and each index were created. 0 means created with
-/// the table.
+/// The versions of a table's catalog entry at which the change history was enabled and each index
+/// was created. 0 means created with the table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CreationVersions {
-    /// The version of the table's latest change.
+    /// The current version of the table's catalog entry.
     pub revision: u64,
     /// Whether an index or the history was added or dropped after the table was created.
     pub has_changed: bool,
@@ -179,8 +180,8 @@ pub struct CreationVersions {
 }
 
 impl CreationVersions {
-    /// Reads the creation versions from a table's entry. Returns `None` if it never had a history
-    /// or an index.
+    /// Reads the creation versions from a table's catalog entry. Returns `None` if the table never
+    /// had a change history or an index.
     pub(super) fn from_entry(entry: &CatalogEntry, definition: &TableDefinition) -> Option<Self> {
         let settings = entry.settings.as_ref()?;
         let [history, indexes] =
@@ -188,15 +189,17 @@ impl CreationVersions {
         let has_changed = history.is_some() || indexes.is_some();
         let parse =
             |created: &Setting| serde_json::from_str::<BTreeMap<Arc<str>, u64>>(&created.value);
-        let recorded = indexes.map(|created| parse(created).unwrap_or_default());
-        // An index may have no recorded version: of two concurrent changes, one may win the
-        // `indexes` setting and the other the creation versions.
+        let recorded_versions = indexes.map(|created| parse(created).unwrap_or_default());
+        // If an index has no recorded creation version, use the version of the `indexes` setting.
+        // The record can be lost when concurrent changes are merged setting by setting.
         let last_changed_version = settings.get("indexes").map_or(0, |setting| setting.version);
         let created = |name: &Arc<str>| {
-            let recorded = recorded.as_ref();
+            let recorded_versions = recorded_versions.as_ref();
             (
                 name.clone(),
-                recorded.map_or(0, |recorded| *recorded.get(name).unwrap_or(&last_changed_version)),
+                recorded_versions.map_or(0, |recorded_versions| {
+                    *recorded_versions.get(name).unwrap_or(&last_changed_version)
+                }),
             )
         };
         let versions = CreationVersions {
@@ -205,12 +208,12 @@ impl CreationVersions {
             history: history.map_or(0, |created| created.version),
             indexes: definition.indexes.0.keys().map(created).collect(),
         };
-        let has_any = definition.history.is_some() || !versions.indexes.is_empty();
-        (has_any || has_changed).then_some(versions)
+        let has_history_or_index = definition.history.is_some() || !versions.indexes.is_empty();
+        (has_history_or_index || has_changed).then_some(versions)
     }
 
-    /// Records in `entry` which indexes and history its latest change added or dropped. `self`
-    /// holds the versions from before that change.
+    /// Records in `entry` the creation versions of the indexes and change history that differ
+    /// between `before` and `after`. `self` holds the creation versions for `before`.
     pub(super) fn record_changes(
         &self,
         entry: &mut CatalogEntry,
@@ -255,8 +258,8 @@ mod tests {
         let definitions =
             json!({"a": "/e", "b": ["/c", "/d~1"], "c": {"keys": ["/d"], "within": true}});
         assert_eq!(parse(definitions.clone()).expect("fine").to_json()["indexes"], definitions);
-        let verbose = json!({"a": {"keys": "/e", "within": false}, "b": null});
-        assert_eq!(parse(verbose), parse(json!({"a": ["/e"]})));
+        let verbose_definitions = json!({"a": {"keys": "/e", "within": false}, "b": null});
+        assert_eq!(parse(verbose_definitions), parse(json!({"a": ["/e"]})));
     }
 
     #[test]

@@ -18,8 +18,8 @@ use crate::format;
 /// Maximum number of active access keys. Each takes about 400 bytes on every node and in each
 /// membership record.
 pub const MAX_KEYS: usize = 10_000;
-/// Maximum number of revoked keys retained, at about 100 bytes each. At this limit no keys can be
-/// created, but keys can still be revoked.
+/// Maximum number of revoked access keys retained, at about 100 bytes each. At this limit, access
+/// keys can still be revoked but no longer created.
 pub const MAX_REVOKED_KEYS: usize = 100_000;
 /// Maximum length of a chain of access keys, each created with the previous one. Nodes walk the
 /// chain on every request.
@@ -27,12 +27,12 @@ pub const MAX_DELEGATION_DEPTH: usize = 32;
 /// The format version that introduced access keys.
 pub(super) const KEYS_FORMAT_VERSION: u32 = 4;
 
-/// An access key's catalog entry, with the decoded key and the digest cached from it.
+/// An access key's catalog entry, with the entry's decoded form and digest cached.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyEntry {
     entry: CatalogEntry,
-    /// The decoded key, or `None` if the entry is from a later release and cannot be decoded. Such
-    /// a key grants no access on this node.
+    /// The decoded access key, or `None` if a later release wrote an entry that this node cannot
+    /// decode. Such an entry grants no access here.
     key: Option<AccessKey>,
     pub(super) digest: EntryDigest,
 }
@@ -53,7 +53,7 @@ pub struct AccessKeys(BTreeMap<KeyId, Arc<KeyEntry>>);
 
 impl Serialize for AccessKeys {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.0.iter().map(|(id, stored)| (id, &stored.entry)))
+        serializer.collect_map(self.0.iter().map(|(id, key_entry)| (id, &key_entry.entry)))
     }
 }
 
@@ -61,22 +61,22 @@ impl<'de> Deserialize<'de> for AccessKeys {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let entries = BTreeMap::<KeyId, CatalogEntry>::deserialize(deserializer)?;
         let entries = entries.into_iter();
-        let stored = entries.map(|(id, entry)| (id, Arc::new(KeyEntry::new(id, entry))));
-        Ok(AccessKeys(stored.collect()))
+        let key_entries = entries.map(|(id, entry)| (id, Arc::new(KeyEntry::new(id, entry))));
+        Ok(AccessKeys(key_entries.collect()))
     }
 }
 
 impl AccessKeys {
     pub(super) fn digests(&self) -> impl Iterator<Item = EntryDigest> {
-        self.0.values().map(|stored| stored.digest)
+        self.0.values().map(|key_entry| key_entry.digest)
     }
 
-    /// Keeps only the keys whose entry digest satisfies `keep`.
+    /// Keeps only the access keys whose entry digest satisfies `keep`.
     pub(super) fn retain(&mut self, keep: impl Fn(EntryDigest) -> bool) {
-        self.0.retain(|_, stored| keep(stored.digest));
+        self.0.retain(|_, key_entry| keep(key_entry.digest));
     }
 
-    /// Merges the keys of another catalog into these. Returns whether anything changed.
+    /// Merges in the access keys of another catalog. Returns whether anything changed.
     pub(super) fn merge(&mut self, other: &AccessKeys) -> bool {
         let mut changed = false;
         for (id, remote) in &other.0 {
@@ -100,7 +100,7 @@ impl AccessKeys {
 
     fn set(&mut self, id: KeyId, key: &AccessKey) {
         let mut entry = match self.0.get(&id) {
-            Some(stored) => stored.entry.clone(),
+            Some(key_entry) => key_entry.entry.clone(),
             None => CatalogEntry::new(1, 0, []),
         };
         entry.update(key.to_settings());
@@ -115,7 +115,7 @@ impl Catalog {
         self.keys.0.get(&id)?.key.as_ref()
     }
 
-    /// Returns the keys that are not revoked, in id order, including expired ones.
+    /// Returns the access keys that are not revoked, in id order, including expired ones.
     pub fn keys(&self) -> impl Iterator<Item = (KeyId, &AccessKey)> {
         let stored = self.keys.0.iter();
         stored
@@ -123,7 +123,8 @@ impl Catalog {
             .filter(|(_, key)| !self.is_effectively_revoked(key))
     }
 
-    /// Returns whether the key is revoked, directly or through a revoked ancestor.
+    /// Returns whether the access key is revoked, directly or through an access key in its chain of
+    /// creators.
     pub fn is_effectively_revoked(&self, key: &AccessKey) -> bool {
         if key.is_revoked {
             return true;
@@ -138,8 +139,8 @@ impl Catalog {
         false
     }
 
-    /// Returns the chain of keys that created a key, parent first. The chain stops at a revoked
-    /// key, which no longer records its creator.
+    /// Returns an access key's chain of creators, parent first. The chain stops at a revoked access
+    /// key, whose creator is no longer recorded.
     fn ancestors(&self, created_by: KeyCreator) -> impl Iterator<Item = &AccessKey> {
         let key = |created_by: KeyCreator| match created_by {
             KeyCreator::Key(id) => self.key(id),
@@ -150,7 +151,8 @@ impl Catalog {
         ancestors.take(MAX_DELEGATION_DEPTH)
     }
 
-    /// Returns `ids` and all keys created with them, transitively.
+    /// Returns `ids` plus the ids of all access keys created, directly or indirectly, with those
+    /// access keys.
     pub fn with_descendants(&self, ids: impl IntoIterator<Item = KeyId>) -> BTreeSet<KeyId> {
         let mut children: BTreeMap<KeyId, Vec<KeyId>> = BTreeMap::new();
         for (id, key) in self.keys() {
@@ -168,19 +170,19 @@ impl Catalog {
         visited
     }
 
-    /// Checks the catalog's preconditions for creating a key (`created_by` is set) or updating one
-    /// (`None`).
+    /// Checks the preconditions for creating an access key (`created_by` is set) or updating one
+    /// (`created_by` is `None`).
     pub(super) fn check_set_key(
         &self,
         id: KeyId,
         created_by: Option<KeyCreator>,
     ) -> Result<(), CatalogChangeError> {
-        let stored = self.keys.0.get(&id);
+        let existing_entry = self.keys.0.get(&id);
         let Some(created_by) = created_by else {
             let is_active = self.key(id).is_some_and(|key| !self.is_effectively_revoked(key));
             return is_active.then_some(()).ok_or(CatalogChangeError::NoSuchKey);
         };
-        if stored.is_some() {
+        if existing_entry.is_some() {
             return Err(CatalogChangeError::KeyExists);
         }
         let active_count = self.keys().count();
@@ -193,8 +195,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Creates or updates a key. Applies the settings in which it differs from `base`, or from the
-    /// current state if `base` is `None`.
+    /// Creates or updates an access key. Applies only the settings in which `key` differs from
+    /// `base`, or all settings if `base` is `None`.
     pub(super) fn set_key(
         &mut self,
         id: KeyId,
@@ -202,21 +204,22 @@ impl Catalog {
         key: &AccessKey,
     ) -> ChangeOutcome {
         let current = self.key(id);
-        // Preserve concurrent changes to other settings.
+        // Apply only the caller's edits, to preserve concurrent changes to the access key's other
+        // settings.
         let key = match (current, base) {
             (Some(current), Some(base)) => current.with_changes(base, key),
             _ => key.clone(),
         };
-        let created = current.is_none();
-        let changed = current != Some(&key);
-        if changed {
+        let was_created = current.is_none();
+        let was_changed = current != Some(&key);
+        if was_changed {
             self.require_format_version(KEYS_FORMAT_VERSION);
             self.keys.set(id, &key);
         }
-        ChangeOutcome { created, changed, ..ChangeOutcome::default() }
+        ChangeOutcome { was_created, was_changed, ..ChangeOutcome::default() }
     }
 
-    /// Revokes keys permanently. Unknown ids are ignored.
+    /// Revokes access keys permanently. Unknown ids are ignored.
     pub(super) fn revoke_keys(
         &mut self,
         ids: &BTreeSet<KeyId>,
@@ -226,29 +229,29 @@ impl Catalog {
         let mut outcome = ChangeOutcome::default();
         for id in ids {
             if let Some(key) = self.key(*id).filter(|key| !key.is_revoked) {
-                let revoked = key.to_revoked(keeps_children, now_us);
-                self.keys.set(*id, &revoked);
-                outcome.changed = true;
+                let revoked_key = key.to_revoked(keeps_children, now_us);
+                self.keys.set(*id, &revoked_key);
+                outcome.was_changed = true;
             }
         }
         outcome
     }
 
-    /// Revokes a key and clears its name, as release 0.2 did. Needed to reproduce the format
-    /// samples of that release.
+    /// Revokes an access key and clears its name, as release 0.2 did. Needed to reproduce that
+    /// release's encodings in golden tests.
     pub fn revoke_in_legacy_format(&mut self, id: KeyId, now_us: u64) {
         if let Some(key) = self.key(id) {
-            let revoked = AccessKey { name: "".into(), ..key.to_revoked(false, now_us) };
-            self.keys.set(id, &revoked);
+            let revoked_key = AccessKey { name: "".into(), ..key.to_revoked(false, now_us) };
+            self.keys.set(id, &revoked_key);
         }
     }
 
-    /// Returns a catalog that contains only the given keys.
+    /// Returns a catalog that contains only the given access keys.
     pub(super) fn delta_for_keys(&self, ids: impl IntoIterator<Item = KeyId>) -> Catalog {
-        let stored = |id| Some((id, self.keys.0.get(&id)?.clone()));
+        let entry_for_id = |id| Some((id, self.keys.0.get(&id)?.clone()));
         Catalog {
             min_format_version: self.min_format_version.max(format::FIRST_VERSION),
-            keys: AccessKeys(ids.into_iter().filter_map(stored).collect()),
+            keys: AccessKeys(ids.into_iter().filter_map(entry_for_id).collect()),
             ..Catalog::default()
         }
     }
@@ -262,11 +265,11 @@ mod tests {
 
     const SHOP_KEY_ID: KeyId = KeyId([1; 10]);
 
-    fn key(name: &str, allow: &str, created_by: KeyCreator) -> Box<AccessKey> {
+    fn key(name: &str, grant_text: &str, created_by: KeyCreator) -> Box<AccessKey> {
         Box::new(AccessKey {
             name: name.into(),
             secret_hash: Secret([7; 32]).hash(),
-            grants: vec![allow.parse().expect("a grant")],
+            grants: vec![grant_text.parse().expect("a grant")],
             expires_at_us: None,
             created_by,
             created_at_us: 1,
@@ -298,31 +301,35 @@ mod tests {
         let ids = ids.into_iter().collect();
         let change = CatalogChange::RevokeKeys { ids, keeps_children: false };
         let outcome = apply(catalog, change);
-        outcome.expect("the keys exist").changed
+        outcome.expect("the keys exist").was_changed
     }
 
     fn catalog_with_key() -> Catalog {
         let mut catalog = Catalog::default();
         let result =
             set(&mut catalog, SHOP_KEY_ID, key("shop", "read:carts", KeyCreator::ClusterSecret));
-        assert!(result.expect("below the key limit").created);
+        assert!(result.expect("below the key limit").was_created);
         catalog
     }
 
     #[test]
     fn revocation_is_permanent() {
-        let (mut revoked, mut changed) = (catalog_with_key(), catalog_with_key());
-        assert!(revoke(&mut revoked, [SHOP_KEY_ID]));
-        for allow in ["read:*", "write:*", "read,write:*"] {
-            set(&mut changed, SHOP_KEY_ID, key("shop", allow, KeyCreator::ClusterSecret))
-                .expect("the key is active");
+        let (mut revoked_catalog, mut updated_catalog) = (catalog_with_key(), catalog_with_key());
+        assert!(revoke(&mut revoked_catalog, [SHOP_KEY_ID]));
+        for grant_text in ["read:*", "write:*", "read,write:*"] {
+            set(
+                &mut updated_catalog,
+                SHOP_KEY_ID,
+                key("shop", grant_text, KeyCreator::ClusterSecret),
+            )
+            .expect("the key is active");
         }
-        let mut merged = revoked.clone();
-        merged.merge(&changed);
-        changed.merge(&revoked);
-        assert_eq!(merged, changed);
-        let stored = merged.key(SHOP_KEY_ID).expect("revoked keys are retained");
-        assert!(stored.is_revoked && stored.matches_secret(&Secret([7; 32])));
+        let mut merged = revoked_catalog.clone();
+        merged.merge(&updated_catalog);
+        updated_catalog.merge(&revoked_catalog);
+        assert_eq!(merged, updated_catalog);
+        let stored_key = merged.key(SHOP_KEY_ID).expect("revoked keys are retained");
+        assert!(stored_key.is_revoked && stored_key.matches_secret(&Secret([7; 32])));
         assert_eq!(merged.keys().count(), 0);
         assert!(!revoke(&mut merged, [SHOP_KEY_ID]), "already revoked");
         let recreate = CatalogChange::SetKey {
@@ -345,18 +352,19 @@ mod tests {
         let base = key("shop", "read:carts", KeyCreator::ClusterSecret);
         set(&mut one, SHOP_KEY_ID, key("till", "read:carts", KeyCreator::ClusterSecret))
             .expect("the key is active");
-        let mut expiring = base.clone();
-        expiring.expires_at_us = Some(9);
-        set(&mut other, SHOP_KEY_ID, expiring.clone()).expect("the key is active");
+        let mut expiring_key = base.clone();
+        expiring_key.expires_at_us = Some(9);
+        set(&mut other, SHOP_KEY_ID, expiring_key.clone()).expect("the key is active");
         one.merge(&other);
         let merged = one.key(SHOP_KEY_ID).expect("the key is active");
         assert_eq!((&*merged.name, merged.expires_at_us), ("till", Some(9)));
-        // Both changes also survive on one node, if the second is based on a stale read.
+        // The rename and the expiry change also both survive on a single node, when the second
+        // change is based on a stale read.
         let mut single_node = catalog_with_key();
         set(&mut single_node, SHOP_KEY_ID, key("till", "read:carts", KeyCreator::ClusterSecret))
             .expect("the key is active");
         let stale_update =
-            CatalogChange::SetKey { id: SHOP_KEY_ID, key: expiring, base: Some(base) };
+            CatalogChange::SetKey { id: SHOP_KEY_ID, key: expiring_key, base: Some(base) };
         apply(&mut single_node, stale_update).expect("the key is active");
         assert_eq!(single_node.key(SHOP_KEY_ID), Some(merged));
     }
@@ -378,9 +386,9 @@ mod tests {
 
     #[test]
     fn revocation_cascades_to_keys_created_on_stale_node() {
-        // Only keys created no later than the revocation may stay valid. The `apply` helper revokes
-        // at time 1.
-        for (keeps_children, created_at_us, remaining) in
+        // Only child access keys created no later than the revocation may stay valid. The `apply`
+        // helper revokes at time 1.
+        for (keeps_children, created_at_us, expected_active_count) in
             [(false, 1, 0), (true, 1, 2), (true, 2, 0)]
         {
             let (mut revoking_node, mut stale_node) = (catalog_with_key(), catalog_with_key());
@@ -394,9 +402,13 @@ mod tests {
                 set(&mut stale_node, id, key).expect("below the key limit");
             }
             revoking_node.merge(&stale_node);
-            assert_eq!(revoking_node.keys().count(), remaining, "keeps_children: {keeps_children}");
+            assert_eq!(
+                revoking_node.keys().count(),
+                expected_active_count,
+                "keeps_children: {keeps_children}"
+            );
             let child = revoking_node.key(ids[1]).expect("the key exists");
-            assert_eq!(revoking_node.is_effectively_revoked(child), remaining == 0);
+            assert_eq!(revoking_node.is_effectively_revoked(child), expected_active_count == 0);
         }
     }
 

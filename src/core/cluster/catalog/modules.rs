@@ -20,8 +20,8 @@ pub enum ModuleKind {
     /// Applies operations in strict tables only, because its states cannot be merged. Introduced in
     /// format version 5; see [`ReconcilerDefinition::for_format_version`].
     StrictType,
-    /// A data type that also accepts an edited copy of its view, together with the version that the
-    /// client had read. Introduced in format version 5.
+    /// A data type that also lets clients write back an edited copy of the value they read, along
+    /// with the item version of that read. Introduced in format version 5.
     EditableType,
 }
 
@@ -51,16 +51,19 @@ impl ModuleKind {
     }
 }
 
-/// The result of checking a module against the merge laws at upload.
+/// The result of checking at upload that a module's merge obeys the merge laws, such as
+/// commutativity.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LawCheckResult {
     /// No counterexample was found in `cases` test cases.
     NoCounterexample { cases: u64 },
     /// The laws could not be checked, because the module rejected all sample values.
     Unchecked,
-    /// The module violates `law`. It was accepted anyway, and never merges eagerly.
+    /// The module violates the merge law named `law`. The upload was accepted anyway, but the
+    /// module merges siblings only on read.
     Unlawful { law: Arc<str>, counterexample: Arc<str> },
-    /// The module is compiled into the server, whose own tests check the same bytes.
+    /// The check was skipped: the module is built into the server and covered by the server's test
+    /// suite.
     BuiltIn,
 }
 
@@ -131,8 +134,9 @@ impl ReconcilerDefinition {
     }
 
     /// Returns the definition without the modules that format `version` cannot represent, or `None`
-    /// if the current module is one of them. Omitting them is safe: while older releases are
-    /// members, all such modules are built in, and each node registers those itself.
+    /// if that would remove the current module. Omitting such modules is safe: while older releases
+    /// are in the cluster, only built-in modules are affected, and each node registers its built-in
+    /// modules locally.
     pub fn for_format_version(&self, version: u32) -> Option<Cow<'_, Self>> {
         let is_supported = |module: &ModuleInfo| {
             module.kind.gated_feature().is_none() || version >= STRICT_TYPES_FORMAT_VERSION
@@ -148,7 +152,8 @@ impl ReconcilerDefinition {
 }
 
 impl Catalog {
-    /// Returns the [`ModuleKind::gated_feature`] of any version of the table's reconciler.
+    /// Returns the name of a feature that the table's reconciler uses and older releases lack, if
+    /// any; see [`ModuleKind::gated_feature`].
     pub(crate) fn gated_feature_of(&self, table: &TableDefinition) -> Option<&'static str> {
         let reconciler = self.reconcilers.get(table.reconciler.as_ref()?)?;
         let mut modules = reconciler.value.as_ref()?.modules.iter();
@@ -164,8 +169,8 @@ impl Catalog {
 }
 
 impl Table {
-    /// Returns whether clients may write edited copies of an item's view. Always false for strict
-    /// tables, which keep no earlier versions.
+    /// Returns whether clients may write back an edited copy of the value they read. Always false
+    /// for strict tables, which keep no earlier item versions.
     pub fn is_editable(&self) -> bool {
         let kind = self.module.as_ref().map(|module| module.kind);
         kind == Some(ModuleKind::EditableType) && !self.definition.is_strict()
@@ -173,8 +178,8 @@ impl Table {
 }
 
 impl Register<ReconcilerDefinition> {
-    /// Returns the register as format `version` can represent it, or `None` if it cannot. Every
-    /// version can represent a deletion.
+    /// Returns the register restricted to what format `version` can represent, or `None` if that
+    /// format cannot represent the current module. A deleted register is always representable.
     pub(crate) fn for_format_version(
         &self,
         version: u32,

@@ -141,31 +141,32 @@ pub(super) mod duration {
     pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<u64>, D::Error> {
-        let allowed = MIN_TTL_MS..=MAX_TTL_MS;
+        let allowed_range_ms = MIN_TTL_MS..=MAX_TTL_MS;
         let advice = "write a duration from 1s to 100 years, like \"30d\", \"12h\" or \"15min\"";
-        deserialize_in_range(deserializer, &allowed, advice)
+        deserialize_in_range(deserializer, &allowed_range_ms, advice)
     }
 
     /// Deserializes a duration in the `allowed` range, or `None` for `"never"`. Errors include
     /// `advice`.
     pub fn deserialize_in_range<'de, D: Deserializer<'de>>(
         deserializer: D,
-        allowed: &RangeInclusive<u64>,
+        allowed_range_ms: &RangeInclusive<u64>,
         advice: &str,
     ) -> Result<Option<u64>, D::Error> {
         let Some(text) = Option::<Cow<'_, str>>::deserialize(deserializer)? else {
             return Ok(None);
         };
-        let invalid = |reason| de::Error::custom(format_args!("{text:?} {reason}; {advice}"));
+        let invalid_duration_error =
+            |reason| de::Error::custom(format_args!("{text:?} {reason}; {advice}"));
         if text.trim().eq_ignore_ascii_case("never") {
             return Ok(None);
         }
-        let duration_ms =
-            expiry::parse_duration_ms(&text).ok_or_else(|| invalid("is not a duration"))?;
-        if allowed.contains(&duration_ms) {
+        let duration_ms = expiry::parse_duration_ms(&text)
+            .ok_or_else(|| invalid_duration_error("is not a duration"))?;
+        if allowed_range_ms.contains(&duration_ms) {
             Ok(Some(duration_ms))
         } else {
-            Err(invalid("is too short or too long"))
+            Err(invalid_duration_error("is too short or too long"))
         }
     }
 }

@@ -21,8 +21,8 @@ use super::{Digest, Indexes, QuorumSize, TableApi, setting_serde, table_spec};
 use crate::access::RateLimits;
 use crate::format::{self, FIRST_VERSION};
 
-/// Prefix of the `restoring` setting while `kinfold table copy` populates the table. It is followed
-/// by the source table's name and a comma.
+/// Prefix of the `restoring` setting while `kinfold table copy` populates the table. The source
+/// table's name and a comma follow the prefix.
 pub const COPY_SOURCE_PREFIX: &str = "copy of ";
 
 /// Default limit on the number of actors in a causal context.
@@ -46,8 +46,8 @@ pub struct TableDefinition {
     pub reconciler_digest: Option<Digest>,
     #[serde(deserialize_with = "setting_serde::bytes")]
     pub max_value_bytes: u64,
-    /// Stored siblings are merged when there would be more than this many. Defaults to 16, or 1 for
-    /// an eager module.
+    /// Stored siblings are merged when there would be more than this many. Defaults to 16, or 1 if
+    /// the module asks to merge on every write.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fold_above: Option<u32>,
     pub max_siblings: u32,
@@ -76,7 +76,8 @@ pub struct TableDefinition {
     /// The table's consistency model, fixed at creation.
     #[serde(skip_serializing_if = "Consistency::is_default")]
     pub consistency: Consistency,
-    /// The table that replaces this one. Writes are rejected with an error that names it.
+    /// Name of the table that replaces this one. Writes are rejected with an error that names the
+    /// replacement.
     #[serde(with = "setting_serde::table", skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<Arc<str>>,
     /// Retention of a strict table's full change history, in milliseconds.
@@ -203,8 +204,8 @@ pub const SETTINGS: &[SettingInfo] = &[
     SettingInfo {
         name: "max_value_bytes",
         min_version: FIRST_VERSION,
-        // A value is sent in one frame and buffered in memory by every node on its path. Larger
-        // values belong in an object store.
+        // Limit values to 16 MiB, because a value is sent in one frame and buffered in memory by
+        // every node on its path. Larger values belong in an object store.
         kind: SettingType::Bytes { max: 16 << 20, reason: "each value must fit in memory" },
         help: "Maximum value size, like 1MiB",
     },
@@ -224,7 +225,8 @@ pub const SETTINGS: &[SettingInfo] = &[
     SettingInfo {
         name: "max_actors",
         min_version: FIRST_VERSION,
-        // Each actor adds about 30 bytes to every row, message and context token.
+        // Cap the number of writers in a causal context: each adds about 30 bytes to every row,
+        // message and context token.
         kind: SettingType::Number { max: 1_000 },
         help: "Maximum number of writers in an item's causal context",
     },

@@ -23,33 +23,34 @@ pub fn apply(
     current: &TableDefinition,
     changes: SettingsPatch,
 ) -> Result<TableDefinition, TableSpecError> {
-    let mut merged = current.to_json();
+    let mut merged_settings = current.to_json();
     let sets_digest = changes.contains_key(RECONCILER_DIGEST_SETTING);
-    let reconciler = merged.get(RECONCILER_SETTING).cloned();
+    let reconciler = merged_settings.get(RECONCILER_SETTING).cloned();
     for (key, value) in changes {
         if value.is_null() {
             check_setting_name(&key)?;
-            merged.remove(&key);
+            merged_settings.remove(&key);
         } else {
-            merged.insert(key, value);
+            merged_settings.insert(key, value);
         }
     }
-    if !sets_digest && merged.get(RECONCILER_SETTING) != reconciler.as_ref() {
-        // A pinned digest is valid only for its reconciler.
-        merged.remove(RECONCILER_DIGEST_SETTING);
+    if !sets_digest && merged_settings.get(RECONCILER_SETTING) != reconciler.as_ref() {
+        // Clear the pinned module digest, which belongs to the previous reconciler.
+        merged_settings.remove(RECONCILER_DIGEST_SETTING);
     }
     let is_different = |requested| requested != current.consistency;
-    if Consistency::from_settings(&merged).is_some_and(is_different) {
+    if Consistency::from_settings(&merged_settings).is_some_and(is_different) {
         return Err(TableSpecError::immutable_consistency(current));
     }
-    TableDefinition::from_json(merged)
+    TableDefinition::from_json(merged_settings)
 }
 
 /// Rejects an unknown setting name. Needed for `null` values, which later validation never sees.
 fn check_setting_name(key: &str) -> Result<(), TableSpecError> {
     let single_setting = SettingsPatch::from_iter([(key.to_owned(), Value::Null)]);
     match TableDefinition::from_json(single_setting) {
-        // Most settings reject null with a type error, which shows that the name exists.
+        // Accept any error except "unknown field": a type error for null shows that the setting
+        // exists.
         Err(TableSpecError::InvalidSetting { message, .. })
             if !message.starts_with("unknown field") =>
         {
@@ -106,10 +107,11 @@ mod tests {
 
     #[test]
     fn patch_preserves_other_settings() {
-        let changed = apply(&pinned_definition(), changes(json!({"w": 1, "fold_above": null})));
+        let patched_definition =
+            apply(&pinned_definition(), changes(json!({"w": 1, "fold_above": null})));
         let expected =
             TableDefinition { w: QuorumSize::Count(1), fold_above: None, ..pinned_definition() };
-        assert_eq!(changed, Ok(expected));
+        assert_eq!(patched_definition, Ok(expected));
         assert_eq!(apply(&pinned_definition(), SettingsPatch::new()), Ok(pinned_definition()));
         let same = apply(&pinned_definition(), changes(json!({"reconciler": "lww"})));
         assert_eq!(same, Ok(pinned_definition()), "the digest stays pinned");
@@ -118,25 +120,28 @@ mod tests {
     #[test]
     fn changing_reconciler_clears_pinned_digest() {
         for other in [json!("or-set"), json!("none"), Value::Null] {
-            let changed = apply(&pinned_definition(), changes(json!({ "reconciler": other })));
-            assert_eq!(changed.expect("fine").reconciler_digest, None);
+            let patched_definition =
+                apply(&pinned_definition(), changes(json!({ "reconciler": other })));
+            assert_eq!(patched_definition.expect("fine").reconciler_digest, None);
         }
-        let both =
+        let reconciler_and_digest =
             json!({"reconciler": "or-set", "reconciler_digest": Digest::of(b"").to_string()});
-        let changed = apply(&pinned_definition(), changes(both)).expect("fine");
-        assert_eq!(changed.reconciler_digest, Some(Digest::of(b"")));
+        let patched_definition =
+            apply(&pinned_definition(), changes(reconciler_and_digest)).expect("fine");
+        assert_eq!(patched_definition.reconciler_digest, Some(Digest::of(b"")));
     }
 
     #[test]
     fn invalid_patch_error_names_the_setting() {
-        for (invalid, key) in [
+        for (invalid_patch, expected_prefix) in [
             (json!({"replicas": 3}), "replicas: unknown field"),
             (json!({"replicas": null}), "replicas: unknown field"),
             (json!({"n": 3}), "w: 4 is not in"),
             (json!({"w": "most"}), "w: "),
         ] {
-            let error = apply(&pinned_definition(), changes(invalid.clone())).expect_err("refused");
-            assert!(error.to_string().starts_with(key), "{invalid}: {error}");
+            let error =
+                apply(&pinned_definition(), changes(invalid_patch.clone())).expect_err("refused");
+            assert!(error.to_string().starts_with(expected_prefix), "{invalid_patch}: {error}");
         }
     }
 

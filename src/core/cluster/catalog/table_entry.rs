@@ -24,7 +24,8 @@ struct TableEntryData {
     entry: CatalogEntry,
     /// The decoded definition, or `None` if the table was dropped.
     definition: Option<TableDefinition>,
-    /// The first digest computed, with the format version that it was computed for.
+    /// Cache of this entry's digest, with the format version used to compute it. Filled on first
+    /// use.
     digest: OnceLock<(u32, EntryDigest)>,
 }
 
@@ -46,8 +47,8 @@ impl fmt::Debug for TableEntry {
 }
 
 impl TableEntry {
-    /// Creates an entry with the given generation and version. A `definition` of `None` marks a
-    /// dropped table.
+    /// Creates an entry with the given `generation` (creation counter of the name) and `version`
+    /// (change counter). A `definition` of `None` marks a dropped table.
     pub(crate) fn new(generation: u64, version: u64, definition: Option<TableDefinition>) -> Self {
         let values = definition.as_ref().map(table_spec::to_values);
         let values = values.into_iter().flatten().filter(|(name, value)| {
@@ -97,8 +98,8 @@ impl TableEntry {
         if let (Some(current), Some(settings)) = (&table.definition, &mut table.entry.settings) {
             let before = table_spec::to_values(base.unwrap_or(current));
             let is_changed = |value: &NamedValue| !before.contains(value);
-            // A pinned digest is valid only for its reconciler, so changing either setting writes
-            // both.
+            // Write `reconciler` and `reconciler_digest` together if either changes, because a
+            // pinned digest is valid only for one reconciler.
             let is_module_setting = |value: &NamedValue| MODULE_SETTINGS.contains(&&*value.0);
             let module_changed =
                 values.iter().any(|value| is_changed(value) && is_module_setting(value));
@@ -119,8 +120,8 @@ impl TableEntry {
         }
     }
 
-    /// Keeps only the settings that the entry's sender supports, since it cannot have set the
-    /// others.
+    /// Removes the settings that fail `is_supported`. Used for entries from an older release, which
+    /// cannot have set them.
     pub(crate) fn retain_settings(&mut self, is_supported: impl Fn(&str) -> bool) {
         if let Some(settings) = &mut self.make_mut().entry.settings {
             settings.retain(|name, _| is_supported(name));
@@ -153,9 +154,9 @@ impl From<CatalogEntry> for TableEntry {
     }
 }
 
-/// Returns the first generation of a new table. A restored table gets one derived from the restore
-/// id, because the source cluster may have had a table of the same name, and clients' causal
-/// contexts from that table must not be valid for this one.
+/// Returns the initial generation (a counter hashed into the table id) of a new table: normally 1.
+/// A restored table derives its generation from the restore id, so that causal contexts from a
+/// same-named table in the source cluster are not valid here.
 pub(super) fn first_generation(definition: &TableDefinition) -> u64 {
     match &definition.restoring {
         None => 1,

@@ -36,10 +36,10 @@ pub(super) fn to_values(definition: &TableDefinition) -> Vec<NamedValue> {
     let defaults = TableDefinition::default().to_json();
     let values = SETTINGS.iter().map(|SettingInfo { name, min_version, .. }| {
         let value = object.remove(*name);
-        let explicit = value.filter(|value| {
+        let explicit_value = value.filter(|value| {
             *min_version == format::FIRST_VERSION || defaults.get(*name) != Some(value)
         });
-        (Arc::from(*name), explicit.unwrap_or(Value::Null).to_string().into())
+        (Arc::from(*name), explicit_value.unwrap_or(Value::Null).to_string().into())
     });
     values.collect()
 }
@@ -88,7 +88,7 @@ pub fn is_valid_long_name(name: &str) -> bool {
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
-        // Clients and proxies normalize `.` and `..` in URL paths.
+        // Reject `.` and `..`, which clients and proxies normalize away in URL paths.
         && name != "."
         && name != ".."
 }
@@ -105,7 +105,7 @@ pub fn parse_quorum_size(text: &str) -> Option<QuorumSize> {
     }
 }
 
-/// A validation error in a table definition. The message starts with the setting's key.
+/// A validation error in a table definition. The message starts with the setting's name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TableSpecError {
     #[error("{key}: {message}")]
@@ -124,8 +124,8 @@ pub enum TableSpecError {
     ConsistencyImmutable { current: &'static str },
 }
 
-/// Deserializes a definition without range checks. Serde errors do not name the offending key, so
-/// on failure each key is retried alone to find it.
+/// Deserializes a table definition without range checks. Serde errors do not name the invalid
+/// setting, so on failure each setting is parsed alone to find the culprit.
 fn parse_unvalidated(object: Map<String, Value>) -> Result<TableDefinition, TableSpecError> {
     let object_error = match serde_json::from_value(Value::Object(object.clone())) {
         Ok(definition) => return Ok(definition),
@@ -139,7 +139,8 @@ fn parse_unvalidated(object: Map<String, Value>) -> Result<TableDefinition, Tabl
             return Err(TableSpecError::InvalidSetting { key, message });
         }
     }
-    // Should be unreachable: every key is valid alone, and a map has no duplicate keys.
+    // Fall back to the original error. This should not happen, since every setting parsed
+    // successfully alone.
     Err(TableSpecError::InvalidSetting { key: "table".into(), message: object_error.to_string() })
 }
 
@@ -171,12 +172,12 @@ fn clamp_to_valid(definition: TableDefinition) -> TableDefinition {
             object.insert(setting.name.to_owned(), given.clamp(1, max).into());
         }
     }
-    let mut clamped = parse_unvalidated(object).unwrap_or_default();
-    if clamped.reconciler.is_none() {
-        clamped.reconciler_digest = None;
+    let mut clamped_definition = parse_unvalidated(object).unwrap_or_default();
+    if clamped_definition.reconciler.is_none() {
+        clamped_definition.reconciler_digest = None;
     }
-    match clamped.validate() {
-        Ok(()) => clamped,
+    match clamped_definition.validate() {
+        Ok(()) => clamped_definition,
         Err(_) => TableDefinition::default(),
     }
 }
@@ -311,7 +312,7 @@ mod tests {
 
     #[test]
     fn every_error_names_its_key() {
-        for (invalid, key) in [
+        for (invalid_json, key) in [
             (json!({"n": 0}), "n: "),
             (json!({"n": 101}), "n: "),
             (json!({"n": "three"}), "n: "),
@@ -334,23 +335,23 @@ mod tests {
             (json!({"reconciler_digest": Digest::of(b"").to_string()}), "reconciler_digest: "),
             (json!({"replicas": 3}), "replicas: unknown field"),
         ] {
-            let error = parse(invalid.clone()).unwrap_err();
-            assert!(error.starts_with(key), "{invalid}: {error}");
+            let error = parse(invalid_json.clone()).unwrap_err();
+            assert!(error.starts_with(key), "{invalid_json}: {error}");
         }
     }
 
     #[test]
     fn definition_round_trips_through_settings() {
-        let pinned = TableDefinition {
+        let pinned_definition = TableDefinition {
             reconciler: Some("lww".into()),
             reconciler_digest: Some(Digest::of(b"module")),
             fold_above: Some(2),
             ..TableDefinition::default()
         };
-        let entry = CatalogEntry::new(1, 1, to_values(&pinned));
+        let entry = CatalogEntry::new(1, 1, to_values(&pinned_definition));
         let settings = entry.settings.expect("the entry is not deleted");
         assert_eq!(settings.len(), SETTINGS.len());
-        assert_eq!(from_settings(&settings), pinned);
+        assert_eq!(from_settings(&settings), pinned_definition);
     }
 
     #[test]
@@ -379,17 +380,17 @@ mod tests {
         assert_eq!(definition.w, QuorumSize::All);
         let definition =
             decode(&[("n", "{}"), ("max_siblings", "0"), ("reconciler_digest", "\"x\"")]);
-        let clamped = TableDefinition { max_siblings: 1, ..TableDefinition::default() };
-        assert_eq!(definition, clamped);
+        let clamped_definition = TableDefinition { max_siblings: 1, ..TableDefinition::default() };
+        assert_eq!(definition, clamped_definition);
     }
 
     #[test]
     fn names_allow_only_url_safe_ascii() {
-        for good in ["a", "Carts.v2_x-1", &"x".repeat(128)] {
-            assert!(is_valid_name(good), "{good}");
+        for valid_name in ["a", "Carts.v2_x-1", &"x".repeat(128)] {
+            assert!(is_valid_name(valid_name), "{valid_name}");
         }
-        for bad in ["", ".", "..", "a/b", "a b", "é", &"x".repeat(129)] {
-            assert!(!is_valid_name(bad), "{bad}");
+        for invalid_name in ["", ".", "..", "a/b", "a b", "é", &"x".repeat(129)] {
+            assert!(!is_valid_name(invalid_name), "{invalid_name}");
         }
     }
 }

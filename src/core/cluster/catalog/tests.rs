@@ -12,18 +12,18 @@ fn definition(n: u32) -> TableDefinition {
 fn update_wins_over_config_proposal_and_drop_over_update() {
     let mut from_config = Catalog::default();
     from_config.propose_table("carts", definition(3));
-    let mut changed = from_config.clone();
-    changed.set_table("carts", definition(5));
-    let mut deleted = from_config.clone();
-    assert!(deleted.delete_table("carts"));
+    let mut updated_catalog = from_config.clone();
+    updated_catalog.set_table("carts", definition(5));
+    let mut catalog_after_drop = from_config.clone();
+    assert!(catalog_after_drop.delete_table("carts"));
 
-    let mut merged = changed.clone();
+    let mut merged = updated_catalog.clone();
     assert!(!merged.merge(&from_config));
     assert_eq!(merged.table("carts"), Some(&definition(5)));
-    assert!(merged.merge(&deleted));
+    assert!(merged.merge(&catalog_after_drop));
     assert_eq!(merged.table("carts"), None);
-    let mut reverse_order = deleted.clone();
-    reverse_order.merge(&changed);
+    let mut reverse_order = catalog_after_drop.clone();
+    reverse_order.merge(&updated_catalog);
     reverse_order.merge(&from_config);
     assert_eq!(merged, reverse_order);
 }
@@ -32,17 +32,17 @@ fn update_wins_over_config_proposal_and_drop_over_update() {
 fn recreated_table_gets_new_id() {
     let mut catalog = Catalog::default();
     catalog.set_table("carts", definition(3));
-    let first = catalog.resolve()["carts"].id;
-    let old = catalog.clone();
+    let first_id = catalog.resolve()["carts"].id;
+    let old_catalog = catalog.clone();
     catalog.delete_table("carts");
     catalog.set_table("carts", definition(3));
-    let second = catalog.resolve()["carts"].id;
-    assert_ne!(first, second);
-    assert!(!catalog.merge(&old), "an old generation is ignored");
+    let recreated_id = catalog.resolve()["carts"].id;
+    assert_ne!(first_id, recreated_id);
+    assert!(!catalog.merge(&old_catalog), "an old generation is ignored");
     // Two nodes that create the same table concurrently get the same table id.
     let mut other_node = Catalog::default();
     other_node.set_table("carts", definition(5));
-    assert_eq!(other_node.resolve()["carts"].id, first);
+    assert_eq!(other_node.resolve()["carts"].id, first_id);
 }
 
 #[test]
@@ -99,13 +99,13 @@ fn set_table_change(name: &str, definition: TableDefinition) -> CatalogChange {
 fn rollback_restores_previous_version_and_keeps_pins() {
     let mut catalog = Catalog::default();
     for (at_us, text) in [(1, "one"), (2, "two"), (3, "three")] {
-        assert!(upload(&mut catalog, "mine", text, at_us).changed);
+        assert!(upload(&mut catalog, "mine", text, at_us).was_changed);
     }
-    assert!(!upload(&mut catalog, "mine", "three", 4).changed);
-    let pinned = set_table_change("pinned", table("mine", Some("three")));
-    catalog.apply(&pinned, &origin(4)).unwrap();
-    let unpinned = set_table_change("floating", table("mine", None));
-    catalog.apply(&unpinned, &origin(4)).unwrap();
+    assert!(!upload(&mut catalog, "mine", "three", 4).was_changed);
+    let pinned_table_change = set_table_change("pinned", table("mine", Some("three")));
+    catalog.apply(&pinned_table_change, &origin(4)).unwrap();
+    let unpinned_table_change = set_table_change("floating", table("mine", None));
+    catalog.apply(&unpinned_table_change, &origin(4)).unwrap();
 
     let mut roll_back = |digest, at_us| {
         let name = "mine".into();
@@ -162,7 +162,7 @@ fn reconciler_in_use_cannot_be_deleted() {
     );
     let drop_table = CatalogChange::DeleteTable { name: "t".into() };
     catalog.apply(&drop_table, &origin(4)).unwrap();
-    assert!(catalog.apply(&delete, &origin(5)).unwrap().changed);
+    assert!(catalog.apply(&delete, &origin(5)).unwrap().was_changed);
     assert_eq!(catalog.reconciler("mine"), None);
     assert_eq!(catalog.history("mine").count(), 0);
     assert_eq!(catalog.apply(&delete, &origin(6)), Err(CatalogChangeError::NoSuchReconciler));
@@ -179,11 +179,11 @@ fn reconciler_in_use_cannot_be_deleted() {
     let mut other_node = before;
     other_node.apply(&set_table_change("u", table("mine", None)), &origin(7)).unwrap();
     merged.merge(&other_node);
-    let orphan = &merged.resolve()["u"];
-    assert!(orphan.reconciler_deleted && orphan.module.is_none());
+    let orphaned_table = &merged.resolve()["u"];
+    assert!(orphaned_table.reconciler_deleted && orphaned_table.module.is_none());
     upload(&mut merged, "mine", "two", 8);
-    let healed = &merged.resolve()["u"];
-    assert!(!healed.reconciler_deleted && healed.module.is_some());
+    let repaired_table = &merged.resolve()["u"];
+    assert!(!repaired_table.reconciler_deleted && repaired_table.module.is_some());
 }
 
 #[test]
@@ -246,13 +246,13 @@ fn catalog_sync_sends_only_differing_entries() {
     // Simulate a gossip exchange: b compares a's digests, then both merge the differing entries.
     let (to_send, to_fetch) = b.diff(&a.entry_digests());
     assert_eq!((to_send.len(), to_fetch.len()), (3, 2));
-    let sent = b.subset(&to_send);
-    let bytes =
-        format::encode(&sent, format::NEWEST).expect("the newest format encodes any catalog");
+    let sent_entries = b.subset(&to_send);
+    let bytes = format::encode(&sent_entries, format::NEWEST)
+        .expect("the newest format encodes any catalog");
     assert!(bytes.len() < 3_000, "{} bytes for three parts", bytes.len());
-    let fetched = a.subset(&to_fetch);
-    a.merge(&sent);
-    b.merge(&fetched);
+    let fetched_entries = a.subset(&to_fetch);
+    a.merge(&sent_entries);
+    b.merge(&fetched_entries);
     assert_eq!(a, b);
     assert_eq!(a.table("t7"), Some(&definition(5)));
     let empty = BTreeSet::new();
@@ -267,9 +267,9 @@ fn concurrent_changes_keep_pinned_digest_with_its_reconciler() {
     // One node changes the table's reconciler while the other pins a version of the old one.
     a.set_table("t", table("other", None));
     b.set_table("t", table("mine", Some("two")));
-    let mut updated = b.table("t").cloned().unwrap();
-    updated.max_siblings = 7;
-    b.set_table("t", updated);
+    let mut updated_definition = b.table("t").cloned().unwrap();
+    updated_definition.max_siblings = 7;
+    b.set_table("t", updated_definition);
     let mut merged = a.clone();
     merged.merge(&b);
     b.merge(&a);
@@ -303,7 +303,7 @@ fn merged_definition_supersedes_both_inputs_in_0_1_format() {
     assert!(combined.table("t").is_some_and(|table| table.strict && table.n == 4));
 }
 
-fn strict_type(text: &str) -> ModuleInfo {
+fn strict_type_module(text: &str) -> ModuleInfo {
     ModuleInfo { kind: ModuleKind::StrictType, ..module(text) }
 }
 
@@ -314,11 +314,11 @@ fn strict(reconciler: &str) -> TableDefinition {
 #[test]
 fn module_incompatible_with_table_is_rejected() {
     let mut catalog = Catalog::default();
-    catalog.propose_reconciler("counter", strict_type("counter"));
+    catalog.propose_reconciler("counter", strict_type_module("counter"));
     upload(&mut catalog, "mine", "merge", 1);
     let mut set = |name: &str, definition: TableDefinition| {
-        let applied = catalog.apply(&set_table_change(name, definition), &origin(2));
-        applied.map(|_| ()).map_err(|error| error.to_string())
+        let apply_result = catalog.apply(&set_table_change(name, definition), &origin(2));
+        apply_result.map(|_| ()).map_err(|error| error.to_string())
     };
     assert_eq!(set("stock", strict("counter")), Ok(()));
     assert_eq!(set("carts", table("mine", None)), Ok(()));
@@ -327,7 +327,7 @@ fn module_incompatible_with_table_is_rejected() {
     assert!(set("names", strict("mine")).is_err());
 
     let before = catalog.clone();
-    for (name, module) in [("mine", strict_type("new")), ("counter", module("new"))] {
+    for (name, module) in [("mine", strict_type_module("new")), ("counter", module("new"))] {
         let name = Arc::from(name);
         let change = CatalogChange::SetReconciler { name, module };
         let error = catalog.apply(&change, &origin(3));
@@ -341,7 +341,7 @@ fn built_in_strict_modules_are_omitted_from_older_formats() {
     let mut catalog = Catalog::default();
     upload(&mut catalog, "mine", "merge", 1);
     let mut with_strict_type = catalog.clone();
-    with_strict_type.propose_reconciler("counter", strict_type("counter"));
+    with_strict_type.propose_reconciler("counter", strict_type_module("counter"));
     assert_eq!(with_strict_type.entry_digests(), catalog.entry_digests());
     for version in format::FIRST_VERSION..STRICT_TYPES_FORMAT_VERSION {
         let [bytes_with, bytes_without] =
@@ -356,7 +356,7 @@ fn built_in_strict_modules_are_omitted_from_older_formats() {
 
     // An uploaded strict-only module cannot be omitted, so it raises the minimum format version.
     let name = Arc::from("purse");
-    let module = strict_type("purse");
+    let module = strict_type_module("purse");
     let change = CatalogChange::SetReconciler { name, module };
     assert_eq!(change.required_format().map(|(_, since)| since), Some(STRICT_TYPES_FORMAT_VERSION));
     with_strict_type.apply(&change, &origin(2)).unwrap();
@@ -367,13 +367,13 @@ fn built_in_strict_modules_are_omitted_from_older_formats() {
 fn uploaded_module_shadows_built_in_until_deleted() {
     let mut catalog = Catalog::default();
     upload(&mut catalog, "counter", "mine", 1);
-    catalog.propose_reconciler("counter", strict_type("counter"));
+    catalog.propose_reconciler("counter", strict_type_module("counter"));
     let current =
         |catalog: &Catalog| catalog.reconciler("counter").map(|reconciler| reconciler.current);
     assert_eq!(current(&catalog), Some(Digest::of(b"mine")));
     catalog.delete_reconciler("counter");
     let mut other_node = catalog.clone();
-    catalog.propose_reconciler("counter", strict_type("counter"));
+    catalog.propose_reconciler("counter", strict_type_module("counter"));
     assert_eq!(current(&catalog), Some(Digest::of(b"counter")));
     other_node.merge(&catalog);
     assert_eq!(current(&other_node), current(&catalog));

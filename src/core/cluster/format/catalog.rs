@@ -83,7 +83,7 @@ impl From<Register<TableDefinitionV3>> for TableEntry {
     fn from(register: Register<TableDefinitionV3>) -> Self {
         let definition = register.value.map(Into::into);
         let mut table = TableEntry::new(register.generation, register.version, definition);
-        // Release 0.1 did not write the newer settings, so do not record them as set.
+        // Drop the settings introduced after release 0.1, which a 0.1 node cannot have set.
         table.retain_settings(|name| {
             table_spec::setting_format_version(name) == Some(super::FIRST_VERSION)
         });
@@ -106,8 +106,8 @@ impl Serialize for Catalog {
             .serialize(serializer);
         }
         if self.min_format_version > super::FIRST_VERSION {
-            // The catalog needs a newer format. The encoder discards this output, so skip the
-            // tables.
+            // Report that the catalog needs a later format version than the one being written. Emit
+            // only a placeholder, since the encoder discards this output.
             super::require_version(self.min_format_version);
             return serializer.serialize_unit();
         }

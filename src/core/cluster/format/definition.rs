@@ -27,10 +27,10 @@ pub struct TableDefinitionV3 {
 }
 
 impl From<&TableDefinition> for TableDefinitionV3 {
-    /// Converts to format version 3. If a newer setting is in use, reports it with
-    /// [`super::require_version`], so that the encoder chooses a later version.
+    /// Converts to format version 3. If the definition uses a setting that version 3 lacks, calls
+    /// [`super::require_version`], so that the encoder chooses a later format version.
     fn from(definition: &TableDefinition) -> Self {
-        let legacy = TableDefinitionV3 {
+        let v3_definition = TableDefinitionV3 {
             n: definition.n,
             r: definition.r,
             w: definition.w,
@@ -43,10 +43,10 @@ impl From<&TableDefinition> for TableDefinitionV3 {
             strict: definition.strict,
             sort_keys: definition.sort_keys,
         };
-        if TableDefinition::from(legacy.clone()) != *definition {
+        if TableDefinition::from(v3_definition.clone()) != *definition {
             super::require_version(definition.min_format_version());
         }
-        legacy
+        v3_definition
     }
 }
 

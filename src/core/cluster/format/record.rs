@@ -41,9 +41,8 @@ pub enum RecordError {
 }
 
 /// Encodes the membership record in the oldest format version that the cluster allows.
-pub fn write_membership(persisted: &MembershipRecord) -> Vec<u8> {
-    let (version, encoded) =
-        super::encode_oldest(persisted, persisted.catalog.min_format_version());
+pub fn write_membership(record: &MembershipRecord) -> Vec<u8> {
+    let (version, encoded) = super::encode_oldest(record, record.catalog.min_format_version());
     let mut bytes = vec![u8::try_from(version).expect("format versions fit in a byte")];
     bytes.extend_from_slice(&encoded);
     bytes
@@ -60,20 +59,24 @@ pub fn read_membership(bytes: &[u8]) -> Result<MembershipRecord, RecordError> {
         0 => Err(RecordError::Corrupt),
         _ if version == VERSION_WITHOUT_HISTORIES => {
             // The histories are the record's last field, so append an empty map (one zero byte).
-            read_persisted(&[rest, &[0]].concat(), super::FIRST_VERSION)
+            decode_membership(&[rest, &[0]].concat(), super::FIRST_VERSION)
         }
-        supported @ super::FIRST_VERSION..=super::NEWEST => read_persisted(rest, supported),
-        older if older < super::FIRST_VERSION => Err(RecordError::VersionTooOld(version)),
+        supported_version @ super::FIRST_VERSION..=super::NEWEST => {
+            decode_membership(rest, supported_version)
+        }
+        old_version if old_version < super::FIRST_VERSION => {
+            Err(RecordError::VersionTooOld(version))
+        }
         _ => Err(RecordError::VersionTooNew(version)),
     }
 }
 
-fn read_persisted(bytes: &[u8], version: u32) -> Result<MembershipRecord, RecordError> {
-    // Each start increments the incarnation, so a valid record never has the maximum value.
-    // Accepting it would wrap the counter.
+fn decode_membership(bytes: &[u8], version: u32) -> Result<MembershipRecord, RecordError> {
+    // Treat an incarnation (restart counter) of `u64::MAX` as corruption: the increment at startup
+    // would overflow.
     super::decode(bytes, version)
         .ok()
-        .filter(|persisted: &MembershipRecord| persisted.incarnation < u64::MAX)
+        .filter(|record: &MembershipRecord| record.incarnation < u64::MAX)
         .ok_or(RecordError::Corrupt)
 }
 
@@ -82,17 +85,17 @@ pub type ConfigTables = BTreeMap<String, TableDefinition>;
 
 /// Encodes the record of the config file's table definitions.
 pub fn write_config_tables(tables: &ConfigTables) -> Vec<u8> {
-    let by_position = || {
+    let positional_definitions = || {
         let tables = tables.iter();
         tables
             .map(|(name, definition)| (name.as_str(), TableDefinitionV3::from(definition)))
             .collect::<BTreeMap<_, _>>()
     };
     let legacy_bytes = super::with_version(super::FIRST_VERSION, || {
-        postcard::to_stdvec(&by_position()).expect("tables encode into memory")
+        postcard::to_stdvec(&positional_definitions()).expect("tables encode into memory")
     });
-    legacy_bytes.unwrap_or_else(|too_new| {
-        let version = u8::try_from(too_new.since).expect("format versions fit in a byte");
+    legacy_bytes.unwrap_or_else(|format_error| {
+        let version = u8::try_from(format_error.since).expect("format versions fit in a byte");
         let by_name: Map<String, Value> = tables
             .iter()
             .map(|(name, definition)| (name.clone(), definition.to_json().into()))

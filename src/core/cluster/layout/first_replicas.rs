@@ -18,7 +18,8 @@ use super::rebalance::NO_NODE;
 use super::shares::PlacementPlan;
 
 /// Puts each partition's replicas in preference order: sorted, then rotated so that the chosen
-/// first replica is at the front. `current_firsts` are those of the current layout.
+/// first replica is at the front. `current_firsts` holds each partition's first replica in the
+/// current layout.
 pub(super) fn order_replicas(
     plan: &PlacementPlan,
     mut holders: Vec<u16>,
@@ -46,7 +47,7 @@ struct FirstReplicaBalancer<'a> {
     holders: &'a [u16],
     /// The first replica of each partition.
     first_replica: Vec<u16>,
-    /// For each node, the partitions in which it is first.
+    /// For each node, the partitions that have this node as their first replica.
     partitions: Vec<Vec<u32>>,
     first_counts: Vec<u32>,
     /// Number of replicas on each node.
@@ -109,7 +110,8 @@ impl<'a> FirstReplicaBalancer<'a> {
         }
     }
 
-    /// Returns the minimum and maximum number of partitions in which `node` should be first.
+    /// Returns the minimum and maximum number of partitions that should have `node` as their first
+    /// replica.
     fn target_range(&self, node: u16) -> (u32, u32) {
         let (replica_count, replicas_per_partition) =
             (self.replica_counts[node as usize], self.replicas_per_partition as u32);
@@ -135,8 +137,8 @@ impl<'a> FirstReplicaBalancer<'a> {
         }
     }
 
-    /// Transfers one first position along the shortest path from any of `sources` to a node that
-    /// satisfies `is_sink`.
+    /// Reassigns first replicas along the shortest augmenting path, so that one of `sources` is
+    /// first in one partition fewer, and a node that satisfies `is_sink` in one more.
     fn augment(&mut self, sources: Vec<u16>, is_sink: impl Fn(&Self, u16) -> bool) {
         // BFS tree: the node and partition through which each node was reached.
         let mut predecessors: Vec<Option<(u16, u32)>> = vec![None; self.first_counts.len()];

@@ -27,21 +27,21 @@ enum ZeroCostStep {
 }
 
 impl ReplicaAssignment<'_> {
-    /// Moves replicas back to their previous nodes wherever zero-cost steps can restore the
-    /// balance.
+    /// Moves replicas back to their previous nodes wherever the load can be rebalanced without
+    /// additional replica moves.
     pub(super) fn reduce_moves(&mut self) {
         let mut checks_left = MAX_MOVE_CHECKS;
-        let mut improved = true;
-        while std::mem::take(&mut improved) {
-            // Skip node pairs that already failed in this pass: their other partitions almost
-            // always fail too.
+        let mut made_progress = true;
+        while std::mem::take(&mut made_progress) {
+            // Skip node pairs for which undoing a move already failed in this pass: other
+            // partitions of the same pair almost always fail too.
             let mut failed_pairs =
                 BitMatrix::new(self.replica_counts.len(), self.replica_counts.len());
             for partition in self.partitions() {
                 let former_holders: Vec<u16> = self.former_holders(partition).collect();
                 for to in former_holders {
                     let is_new_holder = |&from: &u16| {
-                        !self.previous.contains(from, partition)
+                        !self.previous_placements.contains(from, partition)
                             && self.may_move(partition, from, to)
                     };
                     let new_holders: Vec<u16> =
@@ -51,7 +51,7 @@ impl ReplicaAssignment<'_> {
                             continue;
                         }
                         if self.try_undo_move(partition, from, to, &mut checks_left) {
-                            improved = true;
+                            made_progress = true;
                             break;
                         }
                         failed_pairs.insert(from, to as usize);
@@ -65,7 +65,7 @@ impl ReplicaAssignment<'_> {
     }
 
     /// Moves a replica back from its new node to a previous holder. Returns false, and changes
-    /// nothing, if zero-cost steps cannot restore the balance.
+    /// nothing, if rebalancing the load would take additional replica moves.
     fn try_undo_move(
         &mut self,
         partition: usize,
@@ -75,12 +75,13 @@ impl ReplicaAssignment<'_> {
     ) -> bool {
         self.replace(partition, from, to);
         if let Some(steps) = self.find_zero_cost_path(to, from, checks_left) {
-            let applied = steps.iter().take_while(|step| self.apply_step(**step)).count();
-            if applied == steps.len() {
+            let applied_count = steps.iter().take_while(|step| self.apply_step(**step)).count();
+            if applied_count == steps.len() {
                 return true;
             }
-            // Roll back: two steps on one partition may be valid individually but not together.
-            steps[..applied].iter().rev().for_each(|step| self.revert_step(*step));
+            // Revert the partially applied path: two replica moves in one partition may be valid
+            // individually but not together.
+            steps[..applied_count].iter().rev().for_each(|step| self.revert_step(*step));
         }
         self.replace(partition, to, from);
         false
@@ -89,15 +90,15 @@ impl ReplicaAssignment<'_> {
     fn apply_step(&mut self, step: ZeroCostStep) -> bool {
         match step {
             ZeroCostStep::MoveReplica { partition, from, to } => {
-                let allowed = self.may_move(partition, from, to);
-                if allowed {
+                let is_allowed = self.may_move(partition, from, to);
+                if is_allowed {
                     self.replace(partition, from, to);
                 }
-                allowed
+                is_allowed
             }
             ZeroCostStep::SwapRounding { rounded_up, rounded_down } => {
-                self.target[rounded_up as usize] += 1;
-                self.target[rounded_down as usize] -= 1;
+                self.target_counts[rounded_up as usize] += 1;
+                self.target_counts[rounded_down as usize] -= 1;
                 true
             }
         }
@@ -107,8 +108,8 @@ impl ReplicaAssignment<'_> {
         match step {
             ZeroCostStep::MoveReplica { partition, from, to } => self.replace(partition, to, from),
             ZeroCostStep::SwapRounding { rounded_up, rounded_down } => {
-                self.target[rounded_up as usize] -= 1;
-                self.target[rounded_down as usize] += 1;
+                self.target_counts[rounded_up as usize] -= 1;
+                self.target_counts[rounded_down as usize] += 1;
             }
         }
     }
@@ -121,18 +122,19 @@ impl ReplicaAssignment<'_> {
         end: u16,
         checks_left: &mut u32,
     ) -> Option<Vec<ZeroCostStep>> {
-        let nodes = self.replica_counts.len() as u16;
+        let node_count = self.replica_counts.len() as u16;
         let mut predecessors: Vec<Option<ZeroCostStep>> = vec![None; self.replica_counts.len()];
-        let mut rounded = false;
+        let mut has_swapped_rounding = false;
         let mut queue = VecDeque::from([start]);
         while let Some(from) = queue.pop_front() {
             if from == end {
                 return Some(trace_path(&predecessors, start, end));
             }
-            if !rounded && self.may_round_up(from) {
-                // The surplus passes to the node whose share is rounded down instead.
-                rounded = true;
-                for rounded_down in (0..nodes).filter(|&node| self.may_round_down(node)) {
+            if !has_swapped_rounding && self.may_round_up(from) {
+                // Try absorbing the surplus replica by rounding this node's fair share up and
+                // another node's down. The search continues from that other node.
+                has_swapped_rounding = true;
+                for rounded_down in (0..node_count).filter(|&node| self.may_round_down(node)) {
                     if rounded_down != start && predecessors[rounded_down as usize].is_none() {
                         predecessors[rounded_down as usize] =
                             Some(ZeroCostStep::SwapRounding { rounded_up: from, rounded_down });
@@ -140,13 +142,13 @@ impl ReplicaAssignment<'_> {
                     }
                 }
             }
-            for partition in self.current.partitions_of(from) {
+            for partition in self.current_placements.partitions_of(from) {
                 // A replica that has already moved can move anywhere at no extra cost. An unmoved
                 // replica can move only to a former holder of its partition.
-                let is_new_holder = !self.previous.contains(from, partition);
-                let any_node = if is_new_holder { 0..nodes } else { 0..0 };
+                let is_new_holder = !self.previous_placements.contains(from, partition);
+                let unrestricted_targets = if is_new_holder { 0..node_count } else { 0..0 };
                 let former_holders = self.former_holders(partition).filter(|_| !is_new_holder);
-                for to in any_node.chain(former_holders) {
+                for to in unrestricted_targets.chain(former_holders) {
                     if to == start || predecessors[to as usize].is_some() {
                         continue;
                     }

@@ -28,7 +28,7 @@ pub(super) const NO_NODE: u16 = u16::MAX;
 pub(super) fn assign_replicas(plan: &PlacementPlan, previous_holders: &[u16]) -> Vec<u16> {
     let mut assignment = ReplicaAssignment::new(plan, previous_holders);
     assignment.retain_valid_holders();
-    assignment.target = plan.targets(&assignment.replica_counts);
+    assignment.target_counts = plan.targets(&assignment.replica_counts);
     assignment.fill_vacancies();
     assignment.relieve_overloaded_nodes();
     assignment.augment_until_balanced();
@@ -99,11 +99,11 @@ pub(super) struct ReplicaAssignment<'a> {
     previous_holders: &'a [u16],
     /// Each partition's replica slots, unordered, with `NO_NODE` for a vacancy.
     slots: Vec<u16>,
-    pub(super) current: BitMatrix,
+    pub(super) current_placements: BitMatrix,
     /// The (node, partition) pairs before rebalancing.
-    pub(super) previous: BitMatrix,
+    pub(super) previous_placements: BitMatrix,
     pub(super) replica_counts: Vec<u32>,
-    pub(super) target: Vec<u32>,
+    pub(super) target_counts: Vec<u32>,
 }
 
 impl<'a> ReplicaAssignment<'a> {
@@ -113,16 +113,16 @@ impl<'a> ReplicaAssignment<'a> {
             plan,
             previous_holders,
             slots: vec![NO_NODE; partitions * plan.replicas_per_partition],
-            current: BitMatrix::new(nodes, partitions),
-            previous: BitMatrix::new(nodes, partitions),
+            current_placements: BitMatrix::new(nodes, partitions),
+            previous_placements: BitMatrix::new(nodes, partitions),
             replica_counts: vec![0; nodes],
-            target: vec![0; nodes],
+            target_counts: vec![0; nodes],
         };
         for partition in assignment.partitions() {
             for &node in
                 assignment.previous_holders(partition).iter().filter(|&&node| node != NO_NODE)
             {
-                assignment.previous.insert(node, partition);
+                assignment.previous_placements.insert(node, partition);
                 assignment.replica_counts[node as usize] += 1;
             }
         }
@@ -139,8 +139,9 @@ impl<'a> ReplicaAssignment<'a> {
     /// Returns the nodes that held the partition before rebalancing and no longer do.
     pub(super) fn former_holders(&self, partition: usize) -> impl Iterator<Item = u16> + '_ {
         let previous_holders = self.previous_holders(partition).iter().copied();
-        previous_holders
-            .filter(move |&node| node != NO_NODE && !self.current.contains(node, partition))
+        previous_holders.filter(move |&node| {
+            node != NO_NODE && !self.current_placements.contains(node, partition)
+        })
     }
 
     pub(super) fn partitions(&self) -> std::ops::Range<usize> {
@@ -161,14 +162,15 @@ impl<'a> ReplicaAssignment<'a> {
     }
 
     fn zone(&self, node: u16) -> usize {
-        self.plan.zone[node as usize]
+        self.plan.node_zones[node as usize]
     }
 
     fn replicas_in_zone(&self, partition: usize, zone: usize) -> u32 {
         self.holders(partition).filter(|&node| self.zone(node) == zone).count() as u32
     }
 
-    /// Returns how many of the partition's vacancies are reserved for zones below their minimum.
+    /// Returns how many of the partition's empty replica slots must go to zones that are below
+    /// their minimum replica count.
     fn reserved_vacancies(&self, partition: usize) -> u32 {
         let zones = self.plan.zones.iter().enumerate().filter(|(_, zone)| zone.min_replicas > 0);
         zones
@@ -185,18 +187,18 @@ impl<'a> ReplicaAssignment<'a> {
             slots.iter_mut().find(|slot| **slot == from).expect("the source holds the partition");
         *slot = to;
         if from != NO_NODE {
-            self.current.remove(from, partition);
+            self.current_placements.remove(from, partition);
             self.replica_counts[from as usize] -= 1;
         }
         if to != NO_NODE {
-            self.current.insert(to, partition);
+            self.current_placements.insert(to, partition);
             self.replica_counts[to as usize] += 1;
         }
     }
 
     /// Returns whether node `to` can fill one of the partition's vacancies within the zone limits.
     fn may_fill(&self, partition: usize, to: u16) -> bool {
-        if self.current.contains(to, partition) {
+        if self.current_placements.contains(to, partition) {
             return false;
         }
         let zone = self.zone(to);
@@ -209,7 +211,7 @@ impl<'a> ReplicaAssignment<'a> {
 
     /// Returns whether the partition's replica on `from` can move to `to`.
     pub(super) fn may_move(&self, partition: usize, from: u16, to: u16) -> bool {
-        !self.current.contains(to, partition)
+        !self.current_placements.contains(to, partition)
             && self.may_move_between_zones(partition, self.zone(from), self.zone(to))
     }
 
@@ -226,87 +228,89 @@ impl<'a> ReplicaAssignment<'a> {
     /// Keeps every existing replica that the zone limits allow. If one must be evicted, picks the
     /// node furthest above its share.
     fn retain_valid_holders(&mut self) {
-        let mut retained = Vec::new();
+        let mut retained_holders = Vec::new();
         for partition in self.partitions() {
-            retained.clear();
-            retained
+            retained_holders.clear();
+            retained_holders
                 .extend(self.previous_holders(partition).iter().filter(|&&node| node != NO_NODE));
-            while let Some(index) = self.holder_to_evict(&retained) {
-                self.replica_counts[retained.swap_remove(index) as usize] -= 1;
+            while let Some(index) = self.holder_to_evict(&retained_holders) {
+                self.replica_counts[retained_holders.swap_remove(index) as usize] -= 1;
             }
-            for (position, &node) in retained.iter().enumerate() {
+            for (position, &node) in retained_holders.iter().enumerate() {
                 self.slots[partition * self.plan.replicas_per_partition + position] = node;
-                self.current.insert(node, partition);
+                self.current_placements.insert(node, partition);
             }
         }
     }
 
     /// Returns the index of a replica that the zone limits force out, or `None` if all can stay.
-    fn holder_to_evict(&self, retained: &[u16]) -> Option<usize> {
+    fn holder_to_evict(&self, retained_holders: &[u16]) -> Option<usize> {
         let zone_replicas =
-            |zone| retained.iter().filter(|&&node| self.zone(node) == zone).count() as u32;
+            |zone| retained_holders.iter().filter(|&&node| self.zone(node) == zone).count() as u32;
         let zones = &self.plan.zones;
         let reserved_vacancies: u32 = (0..zones.len())
             .filter(|&zone| zones[zone].min_replicas > 0)
             .map(|zone| zones[zone].min_replicas.saturating_sub(zone_replicas(zone)))
             .sum();
         let is_over_capacity =
-            retained.len() + reserved_vacancies as usize > self.plan.replicas_per_partition;
+            retained_holders.len() + reserved_vacancies as usize > self.plan.replicas_per_partition;
         let excess = |index: &usize| {
-            let node = retained[*index] as usize;
+            let node = retained_holders[*index] as usize;
             let scaled_count = i64::from(self.replica_counts[node]) << FRACTION_BITS;
-            (scaled_count - self.plan.share[node] as i64, node)
+            (scaled_count - self.plan.node_shares[node] as i64, node)
         };
         let exceeds_zone_max = |index: &usize| {
-            zone_replicas(self.zone(retained[*index]))
-                > zones[self.zone(retained[*index])].max_replicas
+            zone_replicas(self.zone(retained_holders[*index]))
+                > zones[self.zone(retained_holders[*index])].max_replicas
         };
         let exceeds_zone_min = |index: &usize| {
-            zone_replicas(self.zone(retained[*index]))
-                > zones[self.zone(retained[*index])].min_replicas
+            zone_replicas(self.zone(retained_holders[*index]))
+                > zones[self.zone(retained_holders[*index])].min_replicas
         };
-        (0..retained.len()).filter(exceeds_zone_max).max_by_key(excess).or_else(|| {
-            (0..retained.len())
+        (0..retained_holders.len()).filter(exceeds_zone_max).max_by_key(excess).or_else(|| {
+            (0..retained_holders.len())
                 .filter(|index| is_over_capacity && exceeds_zone_min(index))
                 .max_by_key(excess)
         })
     }
 
-    /// Returns how many replicas each zone is below its target.
+    /// Returns, for each zone, the target replica count minus the current count.
     fn zone_deficits(&self) -> Vec<i64> {
         let mut deficits = vec![0; self.plan.zones.len()];
-        for (node, &zone) in self.plan.zone.iter().enumerate() {
-            deficits[zone] += i64::from(self.target[node]) - i64::from(self.replica_counts[node]);
+        for (node, &zone) in self.plan.node_zones.iter().enumerate() {
+            deficits[zone] +=
+                i64::from(self.target_counts[node]) - i64::from(self.replica_counts[node]);
         }
         deficits
     }
 
-    /// Returns the nodes below their target, in ascending order.
+    /// Returns the indexes of the nodes that hold fewer replicas than their target, in ascending
+    /// order.
     fn underloaded_nodes(&self) -> Vec<u16> {
         (0..self.replica_counts.len() as u16).filter(|&node| self.is_below_target(node)).collect()
     }
 
-    /// Returns whether the node's target was rounded down from its share, so that it can grow by
-    /// one.
+    /// Returns whether the node's target replica count is below its fractional fair share, so that
+    /// the target can grow by one.
     pub(super) fn may_round_up(&self, node: u16) -> bool {
-        let target = u64::from(self.target[node as usize]);
-        target << FRACTION_BITS < self.plan.share[node as usize]
+        let target = u64::from(self.target_counts[node as usize]);
+        target << FRACTION_BITS < self.plan.node_shares[node as usize]
     }
 
-    /// Returns whether the node's target was rounded up from its share, so that it can shrink by
-    /// one.
+    /// Returns whether the node's target replica count is above its fractional fair share, so that
+    /// the target can shrink by one.
     pub(super) fn may_round_down(&self, node: u16) -> bool {
-        let target = u64::from(self.target[node as usize]);
-        target << FRACTION_BITS > self.plan.share[node as usize]
+        let target = u64::from(self.target_counts[node as usize]);
+        target << FRACTION_BITS > self.plan.node_shares[node as usize]
     }
 
     fn is_below_target(&self, node: u16) -> bool {
-        self.replica_counts[node as usize] < self.target[node as usize]
+        self.replica_counts[node as usize] < self.target_counts[node as usize]
     }
 
-    /// Picks the allowed node with the largest zone deficit, then the largest own deficit, or
-    /// `None` if no node is allowed. Serving the largest deficit first avoids ending with one that
-    /// few partitions could fill.
+    /// Picks the allowed node whose zone is furthest below its target replica count, breaking ties
+    /// by the node's own deficit. Returns `None` if no node is allowed. Large deficits go first,
+    /// because few partitions may remain to fill them later.
     fn most_underloaded(
         &self,
         partition: usize,
@@ -314,24 +318,27 @@ impl<'a> ReplicaAssignment<'a> {
         zone_deficits: &[i64],
         is_allowed: impl Fn(u16) -> bool,
     ) -> Option<u16> {
-        let mut best: Option<((i64, u32), u64, u16)> = None;
+        let mut best_candidate: Option<((i64, u32), u64, u16)> = None;
         for &node in underloaded_nodes {
             let index = node as usize;
-            let deficit =
-                (zone_deficits[self.zone(node)], self.target[index] - self.replica_counts[index]);
+            let deficit = (
+                zone_deficits[self.zone(node)],
+                self.target_counts[index] - self.replica_counts[index],
+            );
             // Compare deficits first, which eliminates most nodes before the more expensive checks.
-            if best.is_some_and(|(best_deficit, _, _)| deficit < best_deficit) || !is_allowed(node)
+            if best_candidate.is_some_and(|(best_deficit, _, _)| deficit < best_deficit)
+                || !is_allowed(node)
             {
                 continue;
             }
             let tie_breaker = splitmix64(self.plan.nodes[index].0 ^ splitmix64(partition as u64));
-            if best.is_none_or(|(best_deficit, best_tie_breaker, _)| {
+            if best_candidate.is_none_or(|(best_deficit, best_tie_breaker, _)| {
                 (deficit, tie_breaker) > (best_deficit, best_tie_breaker)
             }) {
-                best = Some((deficit, tie_breaker, node));
+                best_candidate = Some((deficit, tie_breaker, node));
             }
         }
-        best.map(|(_, _, node)| node)
+        best_candidate.map(|(_, _, node)| node)
     }
 
     /// Greedily assigns vacant replica slots to nodes below their target.
@@ -364,17 +371,19 @@ impl<'a> ReplicaAssignment<'a> {
             (self.underloaded_nodes(), self.zone_deficits());
         for from in 0..self.replica_counts.len() as u16 {
             let index = from as usize;
-            if self.replica_counts[index] <= self.target[index] || underloaded_nodes.is_empty() {
+            if self.replica_counts[index] <= self.target_counts[index]
+                || underloaded_nodes.is_empty()
+            {
                 continue;
             }
-            // Shuffle the partitions per node. Otherwise every node would give up those at the
-            // start of the ring.
-            let mut partitions: Vec<usize> = self.current.partitions_of(from).collect();
+            // Visit the node's partitions in pseudo-random order. Otherwise every node would give
+            // up the partitions at the start of the ring.
+            let mut partitions: Vec<usize> = self.current_placements.partitions_of(from).collect();
             partitions.sort_by_key(|&partition| {
                 splitmix64(self.plan.nodes[index].0 ^ splitmix64(partition as u64))
             });
             for partition in partitions {
-                if self.replica_counts[index] == self.target[index] {
+                if self.replica_counts[index] == self.target_counts[index] {
                     break;
                 }
                 let is_allowed = |node| self.may_move(partition, from, node);
@@ -404,15 +413,15 @@ impl<'a> ReplicaAssignment<'a> {
             }
         }
         for node in 0..self.replica_counts.len() as u16 {
-            while self.replica_counts[node as usize] > self.target[node as usize] {
+            while self.replica_counts[node as usize] > self.target_counts[node as usize] {
                 self.augment(PathStart::OverloadedNode(node));
             }
         }
     }
 
-    /// Applies the shortest augmenting path from `start` to a node below its target. Its moves
-    /// cannot conflict: if two moves of one partition excluded each other, a direct move from the
-    /// first source to the last destination would give a shorter path.
+    /// Applies the shortest augmenting path from `start` to a node below its target replica count.
+    /// The moves on a shortest path cannot conflict: two conflicting moves of one partition could
+    /// be combined into one, giving a shorter path.
     fn augment(&mut self, start: PathStart) {
         let moves = self.find_augmenting_path(start).expect("an augmenting path always exists");
         for ReplicaMove { partition, from, to } in moves {
@@ -426,18 +435,18 @@ impl<'a> ReplicaAssignment<'a> {
         // The move by which the search reached each node.
         let mut predecessors: Vec<Option<ReplicaMove>> = vec![None; self.replica_counts.len()];
         // Group unvisited nodes by zone, so that a full zone is ruled out with one check.
-        let mut unvisited: Vec<Vec<u16>> = vec![Vec::new(); self.plan.zones.len()];
-        (0..nodes).for_each(|node| unvisited[self.zone(node)].push(node));
+        let mut unvisited_by_zone: Vec<Vec<u16>> = vec![Vec::new(); self.plan.zones.len()];
+        (0..nodes).for_each(|node| unvisited_by_zone[self.zone(node)].push(node));
         let mut queue = VecDeque::new();
         match start {
             PathStart::OverloadedNode(node) => {
-                unvisited[self.zone(node)].retain(|&other| other != node);
+                unvisited_by_zone[self.zone(node)].retain(|&other| other != node);
                 queue.push_back(node);
             }
             PathStart::Vacancy(partition) => {
                 for to in (0..nodes).filter(|&to| self.may_fill(partition, to)) {
                     predecessors[to as usize] = Some(ReplicaMove { partition, from: NO_NODE, to });
-                    unvisited[self.zone(to)].retain(|&other| other != to);
+                    unvisited_by_zone[self.zone(to)].retain(|&other| other != to);
                     queue.push_back(to);
                 }
             }
@@ -451,20 +460,21 @@ impl<'a> ReplicaAssignment<'a> {
                 moves.reverse();
                 return Some(moves);
             }
-            for partition in self.current.partitions_of(from) {
-                for (to_zone, nodes) in unvisited.iter_mut().enumerate() {
+            for partition in self.current_placements.partitions_of(from) {
+                for (to_zone, nodes) in unvisited_by_zone.iter_mut().enumerate() {
                     if nodes.is_empty()
                         || !self.may_move_between_zones(partition, self.zone(from), to_zone)
                     {
                         continue;
                     }
                     nodes.retain(|&to| {
-                        let holds = self.current.contains(to, partition);
-                        if !holds {
+                        let already_holds_partition =
+                            self.current_placements.contains(to, partition);
+                        if !already_holds_partition {
                             predecessors[to as usize] = Some(ReplicaMove { partition, from, to });
                             queue.push_back(to);
                         }
-                        holds
+                        already_holds_partition
                     });
                 }
             }

@@ -22,14 +22,15 @@ use super::{MAX_NODES, PlacementCandidate};
 pub(super) const FRACTION_BITS: u32 = 24;
 const FIXED_POINT_ONE: u64 = 1 << FRACTION_BITS;
 
-/// The water-filling level is in units of 2^-64 partitions per unit of weight, so even the largest
-/// weight (2^32) gets a share exact to 2^-32.
+/// Fractional bits of the water-filling level (partitions per unit of node weight). With 64 bits,
+/// even the largest weight (2^32) gets a share exact to 2^-32.
 const WATER_LEVEL_BITS: u32 = 64;
 
 /// Bounds on the number of replicas of one partition in a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ZoneLimits {
-    /// The minimum, below which the other zones would hold too many replicas.
+    /// The minimum number of a partition's replicas in the zone. With fewer, the other zones would
+    /// hold too many.
     pub min_replicas: u32,
     /// The maximum number of a partition's replicas in the zone.
     pub max_replicas: u32,
@@ -44,11 +45,11 @@ pub(super) struct PlacementPlan {
     /// The eligible nodes, sorted by id.
     pub nodes: Vec<NodeId>,
     /// The zone index of each node.
-    pub zone: Vec<usize>,
+    pub node_zones: Vec<usize>,
     pub zones: Vec<ZoneLimits>,
     /// Each node's exact share, in units of 2^-24 partitions. The shares sum to the total number of
     /// replicas.
-    pub share: Vec<u64>,
+    pub node_shares: Vec<u64>,
 }
 
 impl PlacementPlan {
@@ -60,33 +61,41 @@ impl PlacementPlan {
     ) -> Option<PlacementPlan> {
         // Sort by every field, so that the result is deterministic even if a caller wrongly lists a
         // member twice.
-        let sorted: BTreeSet<(NodeId, u32, &Arc<str>)> = members
+        let sorted_members: BTreeSet<(NodeId, u32, &Arc<str>)> = members
             .iter()
             .filter(|member| member.weight_milli > 0)
             .map(|member| (member.node, member.weight_milli, &member.zone))
             .collect();
-        let mut sorted: Vec<_> = sorted.into_iter().collect();
-        sorted.dedup_by_key(|(node, _, _)| *node);
-        sorted.truncate(MAX_NODES);
-        if sorted.is_empty() {
+        let mut sorted_members: Vec<_> = sorted_members.into_iter().collect();
+        sorted_members.dedup_by_key(|(node, _, _)| *node);
+        sorted_members.truncate(MAX_NODES);
+        if sorted_members.is_empty() {
             return None;
         }
-        let zone_names: BTreeSet<&Arc<str>> = sorted.iter().map(|(_, _, zone)| *zone).collect();
+        let zone_names: BTreeSet<&Arc<str>> =
+            sorted_members.iter().map(|(_, _, zone)| *zone).collect();
         let zone_indexes: BTreeMap<&Arc<str>, usize> =
             zone_names.into_iter().enumerate().map(|(number, name)| (name, number)).collect();
-        let zone: Vec<usize> = sorted.iter().map(|(_, _, zone)| zone_indexes[zone]).collect();
+        let node_zones: Vec<usize> =
+            sorted_members.iter().map(|(_, _, zone)| zone_indexes[zone]).collect();
         let mut zone_sizes = vec![0u32; zone_indexes.len()];
-        zone.iter().for_each(|&zone| zone_sizes[zone] += 1);
+        node_zones.iter().for_each(|&zone| zone_sizes[zone] += 1);
 
-        let replicas_per_partition = (replicas as usize).min(sorted.len());
+        let replicas_per_partition = (replicas as usize).min(sorted_members.len());
         let zones = zone_limits(replicas_per_partition as u32, &zone_sizes);
-        let weights: Vec<u32> = sorted.iter().map(|(_, weight, _)| *weight).collect();
+        let weights: Vec<u32> = sorted_members.iter().map(|(_, weight, _)| *weight).collect();
         Some(PlacementPlan {
             partitions,
             replicas_per_partition,
-            nodes: sorted.iter().map(|(node, _, _)| *node).collect(),
-            share: water_fill(partitions, replicas_per_partition, &weights, &zone, &zones),
-            zone,
+            nodes: sorted_members.iter().map(|(node, _, _)| *node).collect(),
+            node_shares: water_fill(
+                partitions,
+                replicas_per_partition,
+                &weights,
+                &node_zones,
+                &zones,
+            ),
+            node_zones,
             zones,
         })
     }
@@ -103,35 +112,35 @@ impl PlacementPlan {
         // better: a balanced layout must not change.
         if replica_counts.iter().map(|&replica_counts| u64::from(replica_counts)).sum::<u64>()
             == total
-            && replica_counts.iter().zip(&self.share).all(is_rounded_share)
+            && replica_counts.iter().zip(&self.node_shares).all(is_rounded_share)
         {
             return replica_counts.to_vec();
         }
         let nodes_by_zone = self.nodes_by_zone();
         let zone_shares: Vec<u64> = nodes_by_zone
             .iter()
-            .map(|nodes| nodes.iter().map(|&node| self.share[node]).sum())
+            .map(|nodes| nodes.iter().map(|&node| self.node_shares[node]).sum())
             .collect();
-        // Prefer rounding a zone up if more of its nodes can round up without a move than its
-        // rounded-down share allows.
+        // Prefer to round a zone's share up if that lets one more of the zone's nodes keep a
+        // replica that would otherwise move.
         let zone_prefers_up: Vec<bool> = nodes_by_zone
             .iter()
             .zip(&zone_shares)
             .map(|(nodes, &share)| {
-                let floors: u64 =
-                    nodes.iter().map(|&node| self.share[node] / FIXED_POINT_ONE).sum();
+                let sum_of_floors: u64 =
+                    nodes.iter().map(|&node| self.node_shares[node] / FIXED_POINT_ONE).sum();
                 let prefer_up = nodes
                     .iter()
                     .filter(|&&node| self.prefers_round_up(node, replica_counts))
                     .count() as u64;
-                prefer_up > share / FIXED_POINT_ONE - floors
+                prefer_up > share / FIXED_POINT_ONE - sum_of_floors
             })
             .collect();
         let zone_totals = round_shares(total, &zone_shares, &zone_prefers_up);
 
         let mut targets = vec![0; self.nodes.len()];
         for (nodes, &total) in nodes_by_zone.iter().zip(&zone_totals) {
-            let shares: Vec<u64> = nodes.iter().map(|&node| self.share[node]).collect();
+            let shares: Vec<u64> = nodes.iter().map(|&node| self.node_shares[node]).collect();
             let prefer_up: Vec<bool> =
                 nodes.iter().map(|&node| self.prefers_round_up(node, replica_counts)).collect();
             for (&node, target) in nodes.iter().zip(round_shares(total, &shares, &prefer_up)) {
@@ -142,21 +151,21 @@ impl PlacementPlan {
     }
 
     fn prefers_round_up(&self, node: usize, replica_counts: &[u32]) -> bool {
-        !self.share[node].is_multiple_of(FIXED_POINT_ONE)
-            && u64::from(replica_counts[node]) > self.share[node] / FIXED_POINT_ONE
+        !self.node_shares[node].is_multiple_of(FIXED_POINT_ONE)
+            && u64::from(replica_counts[node]) > self.node_shares[node] / FIXED_POINT_ONE
     }
 
     fn nodes_by_zone(&self) -> Vec<Vec<usize>> {
         let mut nodes_by_zone = vec![Vec::new(); self.zones.len()];
-        for (node, &zone) in self.zone.iter().enumerate() {
+        for (node, &zone) in self.node_zones.iter().enumerate() {
             nodes_by_zone[zone].push(node);
         }
         nodes_by_zone
     }
 }
 
-/// Computes zone limits that spread a partition's replicas as evenly as the zone sizes allow: the
-/// smallest sufficient maximum, and a minimum at most one below it.
+/// Computes per-zone replica limits that spread a partition as evenly as the zone sizes allow. The
+/// maximum is the smallest that fits all replicas, and the minimum is at most one less.
 fn zone_limits(replicas_per_partition: u32, zone_sizes: &[u32]) -> Vec<ZoneLimits> {
     let capacity = |limit: u32| zone_sizes.iter().map(|&nodes| nodes.min(limit)).sum::<u32>();
     let max_replicas = (1..=replicas_per_partition)
@@ -266,16 +275,16 @@ fn fix_rounding_error(shares: &mut [u64], total: u64) {
 /// Rounds shares to integers that sum to `total`. Rounds up the preferred ones first, then those
 /// with the largest remainder.
 fn round_shares(total: u64, shares: &[u64], prefers_round_up: &[bool]) -> Vec<u64> {
-    let mut rounded: Vec<u64> = shares.iter().map(|share| share / FIXED_POINT_ONE).collect();
+    let mut rounded_shares: Vec<u64> = shares.iter().map(|share| share / FIXED_POINT_ONE).collect();
     let mut fractional_indexes: Vec<usize> =
         (0..shares.len()).filter(|&index| !shares[index].is_multiple_of(FIXED_POINT_ONE)).collect();
     fractional_indexes.sort_by_key(|&index| {
         (!prefers_round_up[index], std::cmp::Reverse(shares[index] % FIXED_POINT_ONE), index)
     });
-    let floors: u64 = rounded.iter().sum();
+    let sum_of_floors: u64 = rounded_shares.iter().sum();
     let round_up_count =
-        total.checked_sub(floors).expect("the floors do not exceed the total") as usize;
+        total.checked_sub(sum_of_floors).expect("the floors do not exceed the total") as usize;
     assert!(round_up_count <= fractional_indexes.len(), "the ceilings must reach the total");
-    fractional_indexes[..round_up_count].iter().for_each(|&index| rounded[index] += 1);
-    rounded
+    fractional_indexes[..round_up_count].iter().for_each(|&index| rounded_shares[index] += 1);
+    rounded_shares
 }

@@ -55,16 +55,18 @@ fn reference_shares(layout: &Layout, members: &[PlacementCandidate]) -> BTreeMap
         }
         high
     };
-    let bounded = |zone: &Arc<str>, level: f64| {
+    let clamped_zone_total = |zone: &Arc<str>, level: f64| {
         let (min, max) = limits[zone];
         total_at_level(zone, level)
             .clamp(node_capacity * f64::from(min), node_capacity * f64::from(max))
     };
     let total = node_capacity * f64::from(layout.replicas.min(members.len() as u32));
-    let level = bisect(total, &|level| limits.keys().map(|zone| bounded(zone, level)).sum::<f64>());
+    let level = bisect(total, &|level| {
+        limits.keys().map(|zone| clamped_zone_total(zone, level)).sum::<f64>()
+    });
     let mut shares = BTreeMap::new();
     for zone in limits.keys() {
-        let target = bounded(zone, level);
+        let target = clamped_zone_total(zone, level);
         let level = bisect(target, &|level| total_at_level(zone, level));
         for member in members.iter().filter(|member| member.zone == *zone) {
             let share = (level * f64::from(member.weight_milli)).min(node_capacity);
@@ -95,46 +97,48 @@ fn replica_counts(layout: &Layout) -> BTreeMap<NodeId, u32> {
 
 /// Returns a cheap lower bound on the replica moves of any valid next layout. It is exact unless
 /// zones force more moves.
-fn min_moves_lower_bound(before: &Layout, members: &[PlacementCandidate]) -> f64 {
-    let shares = reference_shares(before, members);
-    let limits = zone_limits(before.replicas, members);
+fn min_moves_lower_bound(old_layout: &Layout, members: &[PlacementCandidate]) -> f64 {
+    let shares = reference_shares(old_layout, members);
+    let limits = zone_limits(old_layout.replicas, members);
     let zones: BTreeMap<NodeId, &Arc<str>> =
         members.iter().map(|member| (member.node, &member.zone)).collect();
-    let held = replica_counts(before);
-    let held = |node: &NodeId| f64::from(held.get(node).copied().unwrap_or(0));
-    let replicas_per_partition = before.replicas.min(members.len() as u32);
+    let replicas_held = replica_counts(old_layout);
+    let replicas_held = |node: &NodeId| f64::from(replicas_held.get(node).copied().unwrap_or(0));
+    let replicas_per_partition = old_layout.replicas.min(members.len() as u32);
 
     let mut deficit = 0.0;
     let mut total_held = 0.0;
     for zone in limits.keys() {
         let nodes = || shares.iter().filter(|(node, _)| zones[node] == zone);
-        let by_node: f64 =
-            nodes().map(|(node, &share)| (floor_with_tolerance(share) - held(node)).max(0.0)).sum();
-        let zone_min = f64::from(before.partitions * limits[zone].0);
-        let zone_held: f64 = nodes().map(|(node, _)| held(node)).sum();
-        deficit += by_node.max(zone_min - zone_held);
+        let sum_of_node_deficits: f64 = nodes()
+            .map(|(node, &share)| (floor_with_tolerance(share) - replicas_held(node)).max(0.0))
+            .sum();
+        let zone_min = f64::from(old_layout.partitions * limits[zone].0);
+        let zone_held: f64 = nodes().map(|(node, _)| replicas_held(node)).sum();
+        deficit += sum_of_node_deficits.max(zone_min - zone_held);
         total_held += zone_held;
     }
-    let vacancies = f64::from(before.partitions * replicas_per_partition) - total_held;
+    let vacancies = f64::from(old_layout.partitions * replicas_per_partition) - total_held;
     let surplus: f64 = shares
         .iter()
-        .map(|(node, &share)| (held(node) - ceil_with_tolerance(share)).max(0.0))
+        .map(|(node, &share)| (replicas_held(node) - ceil_with_tolerance(share)).max(0.0))
         .sum();
 
-    let mut displaced = 0;
-    for partition in (0..before.partitions).map(Partition) {
+    let mut displaced_replicas = 0;
+    for partition in (0..old_layout.partitions).map(Partition) {
         let mut zone_replicas: BTreeMap<&Arc<str>, u32> = BTreeMap::new();
-        for node in before.holders(partition).filter(|node| zones.contains_key(node)) {
+        for node in old_layout.holders(partition).filter(|node| zones.contains_key(node)) {
             *zone_replicas.entry(zones[&node]).or_default() += 1;
         }
         let zone_replicas = |zone| zone_replicas.get(zone).copied().unwrap_or(0);
-        let retained: u32 =
+        let retained_replicas: u32 =
             limits.iter().map(|(zone, &(_, max))| zone_replicas(zone).min(max)).sum();
-        let reserved: u32 =
+        let reserved_slots: u32 =
             limits.iter().map(|(zone, &(min, _))| min.saturating_sub(zone_replicas(zone))).sum();
-        displaced += replicas_per_partition - retained.min(replicas_per_partition - reserved);
+        displaced_replicas +=
+            replicas_per_partition - retained_replicas.min(replicas_per_partition - reserved_slots);
     }
-    deficit.max(vacancies + surplus).max(f64::from(displaced))
+    deficit.max(vacancies + surplus).max(f64::from(displaced_replicas))
 }
 
 /// Asserts that a layout has distinct replicas, respects the zone limits and is balanced.
@@ -158,12 +162,12 @@ fn assert_valid_layout(layout: &Layout, members: &[PlacementCandidate]) {
             assert!((min..=max).contains(&count), "{count} of {partition:?} in {zone}");
         }
     }
-    let held = replica_counts(layout);
+    let replicas_held = replica_counts(layout);
     for (node, share) in reference_shares(layout, &members) {
-        let held = f64::from(held.get(&node).copied().unwrap_or(0));
+        let replicas_held = f64::from(replicas_held.get(&node).copied().unwrap_or(0));
         assert!(
-            (floor_with_tolerance(share)..=ceil_with_tolerance(share)).contains(&held),
-            "{node} holds {held} of {share}"
+            (floor_with_tolerance(share)..=ceil_with_tolerance(share)).contains(&replicas_held),
+            "{node} holds {replicas_held} of {share}"
         );
     }
     assert_first_replicas_balanced(layout);
@@ -176,38 +180,42 @@ fn assert_first_replicas_balanced(layout: &Layout) {
     for partition in (0..layout.partitions).map(Partition) {
         *times_first.entry(layout.holders(partition).next().expect("a holder")).or_default() += 1;
     }
-    for (node, held) in replica_counts(layout) {
+    for (node, replicas_held) in replica_counts(layout) {
         let times_first = times_first.get(&node).copied().unwrap_or(0);
         let replicas_per_partition = layout.replicas_per_partition() as u32;
         assert!(
-            (held / replicas_per_partition..=held.div_ceil(replicas_per_partition))
+            (replicas_held / replicas_per_partition
+                ..=replicas_held.div_ceil(replicas_per_partition))
                 .contains(&times_first),
-            "{node} leads {times_first} of {held}"
+            "{node} leads {times_first} of {replicas_held}"
         );
     }
 }
 
 /// Computes the next layout, and asserts that it is valid, stable and within 10% of the minimum
 /// number of moves.
-fn next_layout_checked(before: &Layout, members: &[PlacementCandidate]) -> Layout {
-    let after = before.next(members);
-    assert_eq!(after.version, before.version + 1);
-    assert_valid_layout(&after, members);
+fn next_layout_checked(old_layout: &Layout, members: &[PlacementCandidate]) -> Layout {
+    let new_layout = old_layout.next(members);
+    assert_eq!(new_layout.version, old_layout.version + 1);
+    assert_valid_layout(&new_layout, members);
     let members: Vec<PlacementCandidate> =
         members.iter().filter(|member| member.weight_milli > 0).cloned().collect();
-    let moved = count_moves(before, &after);
-    let allowed = |ideal: f64| moved as f64 <= (1.1 * ideal).ceil();
-    let bound = min_moves_lower_bound(before, &members);
-    assert!(moved as f64 >= bound, "moved {moved}, below the lower bound {bound}");
-    if !allowed(bound) {
-        let optimum = min_moves(before, &after, &members);
-        assert!(allowed(optimum as f64), "moved {moved}, the ideal is {optimum}");
+    let move_count = count_moves(old_layout, &new_layout);
+    let is_near_optimum = |ideal: f64| move_count as f64 <= (1.1 * ideal).ceil();
+    let lower_bound = min_moves_lower_bound(old_layout, &members);
+    assert!(
+        move_count as f64 >= lower_bound,
+        "moved {move_count}, below the lower bound {lower_bound}"
+    );
+    if !is_near_optimum(lower_bound) {
+        let optimum = min_moves(old_layout, &new_layout, &members);
+        assert!(is_near_optimum(optimum as f64), "moved {move_count}, the ideal is {optimum}");
     }
     assert!(
-        after.has_same_assignment(&after.next(&members)),
+        new_layout.has_same_assignment(&new_layout.next(&members)),
         "the same members once more change nothing"
     );
-    after
+    new_layout
 }
 
 /// Adds or removes one member at a time to reach each of `sizes` in turn, checking every layout.
@@ -318,22 +326,23 @@ fn a_member_without_weight_holds_nothing() {
     assert!(layout.has_same_assignment(&layout.next(&[])));
 }
 
-/// A balanced layout is not changed merely because another rounding would suit the zones better.
+/// A balanced layout stays unchanged, even if rounding the nodes' fractional shares differently
+/// would balance the zones better.
 #[test]
 fn balanced_layout_is_unchanged() {
-    let first = [(500, 0), (500, 0), (1146, 1), (500, 0)];
-    let second =
+    let first_members = [(500, 0), (500, 0), (1146, 1), (500, 0)];
+    let second_members =
         [(2489, 0), (2469, 0), (35086, 0), (500, 0), (0, 0), (2942, 1), (788, 1), (73789, 2)];
     let mut layout = Layout::bootstrap(64, 1, member(0, 1000, 0));
-    for members in [&first[..], &second[..]] {
+    for members in [&first_members[..], &second_members[..]] {
         let member = |(number, &(weight, zone))| member(number, weight, zone);
         let members: Vec<PlacementCandidate> = members.iter().enumerate().map(member).collect();
         layout = next_layout_checked(&layout, &members);
     }
 }
 
-/// If some sets of nodes share no partition with the rest, first replicas can be balanced only if
-/// the rounding accounts for those sets.
+/// Each node must be the first replica for its fair share of partitions, even when some groups of
+/// nodes have no partition in common with the others.
 #[test]
 fn first_replicas_are_balanced_when_nodes_share_few_partitions() {
     let weights = [0, 781, 0, 74425, 3087, 0, 0, 558, 2077, 579, 1673, 78676];
@@ -357,13 +366,13 @@ fn partitions_of_node_matches_replica_lists() {
         (0..5).map(|number| member(number, 1000, number)).collect();
     let layout = Layout::bootstrap(64, 3, members[0].clone()).next(&members);
     for node in layout.nodes() {
-        let listed: Vec<Partition> = layout.partitions_of(*node).collect();
-        let found: Vec<Partition> = (0..64)
+        let listed_partitions: Vec<Partition> = layout.partitions_of(*node).collect();
+        let expected_partitions: Vec<Partition> = (0..64)
             .map(Partition)
             .filter(|&partition| layout.holders(partition).any(|holder| holder == *node))
             .collect();
-        assert_eq!(listed, found);
-        assert_eq!(listed.len() as u32, replica_counts(&layout)[node]);
+        assert_eq!(listed_partitions, expected_partitions);
+        assert_eq!(listed_partitions.len() as u32, replica_counts(&layout)[node]);
     }
     assert_eq!(layout.partitions_of(NodeId(1)).count(), 0);
 }
@@ -372,14 +381,16 @@ fn partitions_of_node_matches_replica_lists() {
 fn digest_distinguishes_layouts() {
     let members: Vec<PlacementCandidate> =
         (0..5).map(|number| member(number, 1000, number)).collect();
-    let initial = Layout::bootstrap(64, 3, members[0].clone());
-    let (four_nodes, five_nodes) = (initial.next(&members[..4]), initial.next(&members));
+    let initial_layout = Layout::bootstrap(64, 3, members[0].clone());
+    let (four_nodes, five_nodes) =
+        (initial_layout.next(&members[..4]), initial_layout.next(&members));
     assert_eq!(four_nodes.version, five_nodes.version);
     assert_ne!(four_nodes.digest(), five_nodes.digest());
     assert_ne!(five_nodes.digest(), five_nodes.next(&members).digest(), "another version");
     assert!(five_nodes.has_same_assignment(&five_nodes.next(&members)));
-    // The digests are pinned: builds that computed different ones would never agree on a layout.
-    assert_eq!(format!("{:032x}", initial.digest()), "374a7e4792697bd10cf97a47d9eba381");
+    // Compare with hard-coded digests: nodes whose builds computed different digests would never
+    // agree on a layout.
+    assert_eq!(format!("{:032x}", initial_layout.digest()), "374a7e4792697bd10cf97a47d9eba381");
     assert_eq!(format!("{:032x}", five_nodes.digest()), "0e2974b3be114f2c2b3706a2f56c22ec");
 }
 
@@ -389,10 +400,10 @@ fn decoding_rejects_invalid_layouts() {
         (0..5).map(|number| member(number, 1000, number)).collect();
     let layout = Layout::bootstrap(4, 3, members[0].clone()).next(&members);
     let decode = |change: &dyn Fn(&mut UnvalidatedLayout)| {
-        let mut unchecked = UnvalidatedLayout::from(layout.clone());
-        change(&mut unchecked);
-        let bytes = postcard::to_stdvec(&unchecked).expect("encodes");
-        let result = Layout::try_from(unchecked).map(|_| ());
+        let mut unvalidated_layout = UnvalidatedLayout::from(layout.clone());
+        change(&mut unvalidated_layout);
+        let bytes = postcard::to_stdvec(&unvalidated_layout).expect("encodes");
+        let result = Layout::try_from(unvalidated_layout).map(|_| ());
         assert_eq!(postcard::from_bytes::<Layout>(&bytes).is_ok(), result.is_ok());
         result
     };
@@ -460,8 +471,8 @@ proptest! {
             members.into_iter().enumerate().map(member).collect::<Vec<_>>()
         }).prop_flat_map(|members| (Just(members.clone()), Just(members).prop_shuffle())),
     ) {
-        let initial = Layout::bootstrap(64, 3, member(0, 1000, 0));
-        prop_assert_eq!(initial.next(&members.0), initial.next(&members.1));
+        let initial_layout = Layout::bootstrap(64, 3, member(0, 1000, 0));
+        prop_assert_eq!(initial_layout.next(&members.0), initial_layout.next(&members.1));
     }
 
     #[test]

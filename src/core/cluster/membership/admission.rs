@@ -75,12 +75,14 @@ pub struct MemberReport {
 pub struct PeerReport {
     /// Name of the responding node.
     pub name: Arc<str>,
-    /// The responder's process instance. `None` if it runs 0.1.
+    /// The responder's process instance, or `None` if the responder runs kinfold 0.1.
     pub life: Option<ProcessInstance>,
-    /// Whether the responder is active in a cluster. False during its own admission check.
+    /// Whether the responder is active in a cluster. False while the responder is still running its
+    /// own startup checks.
     pub serves: bool,
     pub cluster: Option<ClusterId>,
-    /// The responder's seeds, if it is a single-node cluster that would join their cluster instead.
+    /// The seeds whose cluster the responder would join, abandoning its own single-node cluster.
+    /// Empty if the responder would not.
     #[serde(default)]
     pub would_join: Vec<Address>,
     /// The minimum format version of the responder's cluster.
@@ -138,7 +140,8 @@ impl StoredIdentity {
             join_incarnation: me.map_or(1, |me| me.join_incarnation),
             incarnation: record.incarnation,
             peer_addresses: peers.map(|member| member.address.clone()).collect(),
-            // Ignore a lease from an earlier incarnation: release 0.1 runs without renewing it.
+            // Ignore a heartbeat lease from an earlier incarnation: the node may since have run
+            // release 0.1, which does not renew leases.
             lease: lease.filter(|lease| lease.incarnation == record.incarnation),
         }
     }
@@ -163,11 +166,11 @@ pub struct AdmissionCheck<'a> {
     pub identity: &'a NodeIdentity,
     pub process: ProcessInstance,
     /// The identity in the data directory, or `None` if the directory is empty.
-    pub stored: Option<&'a StoredIdentity>,
+    pub stored_identity: Option<&'a StoredIdentity>,
     /// Whether an operator created this cluster as an independent copy of another.
     pub is_forked: bool,
     /// Whether the node bootstrapped its cluster with no other seeds configured. Such a cluster is
-    /// not an accident of start order, so the node never abandons it to join another.
+    /// separate on purpose, so the node never abandons that cluster to join another.
     pub is_standalone: bool,
     /// Minimum age of a tombstone before it may be purged.
     pub tombstone_grace_us: u64,
@@ -181,8 +184,8 @@ pub struct AdmissionCheck<'a> {
 pub enum AdmissionDecision {
     /// Query these addresses too, then evaluate again.
     QueryMore(Vec<Address>),
-    /// Start the node. If `is_stale`, the directory predates the node's last activity, so it must
-    /// be rebuilt before its replicas count.
+    /// Start the node. If `is_stale`, the data directory is an old copy, and the node must resync
+    /// before its replicas count toward quorums.
     Start { is_stale: bool },
     /// The directory is so old that tombstones may have been purged since. Move its items aside and
     /// rebuild from the other members.
@@ -200,12 +203,14 @@ impl AdmissionCheck<'_> {
     /// Returns the addresses to query first: this node's previous address, the seeds and the
     /// recorded members.
     pub fn initial_addresses(&self) -> Vec<Address> {
-        let stored = self.stored.into_iter();
-        let previous_address = stored.clone().filter_map(|stored| stored.address.as_ref());
-        let members = stored.flat_map(|stored| stored.peer_addresses.iter());
-        let mut seen = BTreeSet::from([&self.identity.address]);
+        let stored_identity = self.stored_identity.into_iter();
+        let previous_address =
+            stored_identity.clone().filter_map(|stored_identity| stored_identity.address.as_ref());
+        let members =
+            stored_identity.flat_map(|stored_identity| stored_identity.peer_addresses.iter());
+        let mut seen_addresses = BTreeSet::from([&self.identity.address]);
         let addresses = previous_address.chain(&self.identity.seeds).chain(members);
-        let addresses = addresses.filter(|address| seen.insert(*address)).cloned();
+        let addresses = addresses.filter(|address| seen_addresses.insert(*address)).cloned();
         addresses.take(MAX_QUERIED_ADDRESSES).collect()
     }
 
@@ -226,14 +231,14 @@ impl AdmissionCheck<'_> {
     /// Rejects a directory that belongs to another node or to a removed one. Returns `None` if the
     /// check passes.
     fn check_directory(&self) -> Option<AdmissionDecision> {
-        let stored = self.stored.filter(|_| !self.is_serving)?;
-        if stored.node != self.identity.node {
+        let stored_identity = self.stored_identity.filter(|_| !self.is_serving)?;
+        if stored_identity.node != self.identity.node {
             if is_planted(PlantedBug::ForeignDataDirAccepted) {
                 return None;
             }
             return Some(AdmissionDecision::Reject(MembershipFault::ForeignDataDir));
         }
-        (stored.status == MemberStatus::Removed)
+        (stored_identity.status == MemberStatus::Removed)
             .then_some(AdmissionDecision::Reject(MembershipFault::Removed))
     }
 
@@ -257,8 +262,10 @@ impl AdmissionCheck<'_> {
         if is_planted(PlantedBug::DuplicateNodeNameIgnored) {
             return None;
         }
-        let in_use = |address: &Address| MembershipFault::NameInUse { address: address.clone() };
-        let local_cluster = self.stored.and_then(|stored| stored.cluster);
+        let name_in_use_fault =
+            |address: &Address| MembershipFault::NameInUse { address: address.clone() };
+        let local_cluster =
+            self.stored_identity.and_then(|stored_identity| stored_identity.cluster);
         // The same name in a different cluster is not a conflict.
         let is_other_cluster = |report: &PeerReport| {
             local_cluster.is_some()
@@ -272,38 +279,42 @@ impl AdmissionCheck<'_> {
             if !has_same_name(report) || self.is_me(report) || !report.serves {
                 continue;
             }
-            let yields = match report.life {
+            let must_withdraw = match report.life {
                 Some(process) => !self.is_serving || self.process.yields_to(&process),
-                // A node running 0.1 never withdraws.
+                // The same-named peer runs kinfold 0.1 and never withdraws, so withdraw if this
+                // node is still starting or its data directory was moved.
                 None => !self.is_serving || self.process.moved,
             };
-            if yields {
-                return Some(AdmissionDecision::Reject(in_use(address)));
+            if must_withdraw {
+                return Some(AdmissionDecision::Reject(name_in_use_fault(address)));
             }
         }
-        let mut to_query = BTreeSet::new();
+        let mut addresses_to_query = BTreeSet::new();
         for member in reports(outcomes).filter_map(|(_, report)| self.member_report(report)) {
             if member.address == self.identity.address || member.status == MemberStatus::Removed {
                 continue;
             }
             match outcomes.get(&member.address) {
                 None if outcomes.len() < MAX_QUERIED_ADDRESSES => {
-                    to_query.insert(member.address.clone());
+                    addresses_to_query.insert(member.address.clone());
                 }
-                // The other process may only be slow, so trust the members that still see it as up.
+                // Wait instead of starting: the same-named process did not respond, but a member
+                // still sees it as up, so it may only be slow.
                 Some(QueryOutcome::NoResponse) if member.is_up && !self.is_serving => {
-                    return Some(AdmissionDecision::Wait(in_use(&member.address)));
+                    return Some(AdmissionDecision::Wait(name_in_use_fault(&member.address)));
                 }
                 _ => {}
             }
         }
-        (!to_query.is_empty()).then(|| AdmissionDecision::QueryMore(to_query.into_iter().collect()))
+        (!addresses_to_query.is_empty())
+            .then(|| AdmissionDecision::QueryMore(addresses_to_query.into_iter().collect()))
     }
 
-    /// Returns the peer's record of this node. Returns `None` if it has none, or if this node
-    /// belongs to a different cluster than the peer.
+    /// Returns the peer's record of this node, or `None` if the peer has no record or belongs to a
+    /// different cluster.
     fn member_report<'t>(&self, report: &'t PeerReport) -> Option<&'t MemberReport> {
-        let local_cluster = self.stored.and_then(|stored| stored.cluster);
+        let local_cluster =
+            self.stored_identity.and_then(|stored_identity| stored_identity.cluster);
         let member = report.known.as_ref()?;
         (local_cluster.is_none() || report.cluster == local_cluster).then_some(member)
     }
@@ -311,8 +322,8 @@ impl AdmissionCheck<'_> {
     /// Checks that this node is in the cluster that its peers expect and supports its format.
     /// Returns `None` if the check passes.
     fn check_cluster_id(&self, outcomes: &QueryOutcomes) -> Option<AdmissionDecision> {
-        let stored = self.stored?;
-        let local_cluster = stored.cluster?;
+        let stored_identity = self.stored_identity?;
+        let local_cluster = stored_identity.cluster?;
         if let Some((address, _)) = reports(outcomes).find(|(_, report)| {
             report.cluster == Some(local_cluster) && report.oldest > format::NEWEST
         }) {
@@ -324,7 +335,7 @@ impl AdmissionCheck<'_> {
         }
         let is_cluster_peer =
             |report: &PeerReport| report.cluster == Some(local_cluster) && !self.is_me(report);
-        let is_alone = stored.peer_addresses.is_empty();
+        let is_alone = stored_identity.peer_addresses.is_empty();
         let has_live_peer = reports(outcomes).any(|(_, report)| is_cluster_peer(report));
         for (address, report) in reports(outcomes) {
             let Some(peer_cluster) =
@@ -337,8 +348,8 @@ impl AdmissionCheck<'_> {
                 // If both nodes would join each other, the cluster with the smaller id survives.
                 let peer_would_join = report.would_join.contains(me);
                 if self.is_standalone {
-                    // A running node keeps running, because the other node's config may be the
-                    // wrong one.
+                    // Ignore the cluster conflict if this node is already serving (the peer's
+                    // config may be the wrong one) or the peer will join this cluster.
                     if self.is_serving || peer_would_join {
                         continue;
                     } else {
@@ -357,8 +368,9 @@ impl AdmissionCheck<'_> {
                 }
                 return Some(AdmissionDecision::Join { address, peer_cluster });
             }
-            let expects_me = report.known.as_ref().is_some_and(|member| member.address == *me);
-            if expects_me && !has_live_peer {
+            let peer_lists_this_node =
+                report.known.as_ref().is_some_and(|member| member.address == *me);
+            if peer_lists_this_node && !has_live_peer {
                 return Some(AdmissionDecision::Wait(MembershipFault::ClusterIdMismatch {
                     address,
                     peer_cluster,
@@ -373,30 +385,34 @@ impl AdmissionCheck<'_> {
     /// records.
     fn check_staleness(&self, outcomes: &QueryOutcomes) -> AdmissionDecision {
         let up_to_date = AdmissionDecision::Start { is_stale: false };
-        let Some(stored) = self.stored.filter(|stored| stored.cluster.is_some()) else {
+        let Some(stored_identity) =
+            self.stored_identity.filter(|stored_identity| stored_identity.cluster.is_some())
+        else {
             return up_to_date;
         };
         let relevant_reports =
             || reports(outcomes).filter(|(_, report)| self.member_report(report).is_some());
         let reported = || relevant_reports().filter_map(|(_, report)| self.member_report(report));
         let is_removed = |reported: &MemberReport| {
-            reported.status == MemberStatus::Removed && reported.born >= stored.join_incarnation
+            reported.status == MemberStatus::Removed
+                && reported.born >= stored_identity.join_incarnation
         };
         if !self.is_serving && reported().any(is_removed) {
             return AdmissionDecision::Reject(MembershipFault::Removed);
         }
         let has_later_incarnation = |reported: &MemberReport| {
-            (reported.born, reported.incarnation) > (stored.join_incarnation, stored.incarnation)
+            (reported.born, reported.incarnation)
+                > (stored_identity.join_incarnation, stored_identity.incarnation)
                 && !self.is_serving
         };
-        if !reported()
-            .any(|reported| has_later_incarnation(reported) || stored.is_older_than(reported))
-            || is_planted(PlantedBug::DiskRollbackUndetected)
+        if !reported().any(|reported| {
+            has_later_incarnation(reported) || stored_identity.is_older_than(reported)
+        }) || is_planted(PlantedBug::DiskRollbackUndetected)
         {
             return up_to_date;
         }
         let staleness_us =
-            stored.lease.map_or(0, |lease| self.now_us.saturating_sub(lease.alive_us));
+            stored_identity.lease.map_or(0, |lease| self.now_us.saturating_sub(lease.alive_us));
         if staleness_us <= self.tombstone_grace_us || is_planted(PlantedBug::StaleDiskMerged) {
             return AdmissionDecision::Start { is_stale: true };
         }

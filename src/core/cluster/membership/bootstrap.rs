@@ -47,9 +47,10 @@ pub(super) struct BootstrapState {
     yield_until_ms: u64,
     /// The gossip round and seed index of each recent request.
     recent_requests: VecDeque<(u64, usize)>,
-    /// The revision that must be durable before the new cluster is announced.
+    /// The revision of the membership record that must be durable before the new cluster is
+    /// announced.
     pending_revision: Option<u64>,
-    /// Nodes that tried to join before the cluster existed. They are notified once it does.
+    /// Nodes that tried to join before the cluster existed, to be notified after bootstrap.
     waiting_nodes: BTreeMap<NodeId, Address>,
     /// When to retry persisting `pending_revision`, or 0 if no retry is scheduled yet.
     persist_retry_at_ms: u64,
@@ -114,8 +115,8 @@ impl BootstrapState {
 
     /// Returns the seed addresses, excluding this node's own.
     pub(super) fn seed_addresses(&self) -> impl Iterator<Item = &Address> {
-        let others = self.seeds.iter().filter(|seed| seed.status != SeedStatus::LocalNode);
-        others.map(|seed| &seed.address)
+        let other_seeds = self.seeds.iter().filter(|seed| seed.status != SeedStatus::LocalNode);
+        other_seeds.map(|seed| &seed.address)
     }
 
     /// Returns whether this node would bootstrap a cluster if no seed has one.
@@ -131,13 +132,13 @@ impl BootstrapState {
 
     /// Records that `revision` is durable. Returns true if that completes the bootstrap.
     pub(super) fn on_durable(&mut self, revision: u64, now_ms: u64) -> bool {
-        let done =
+        let completes_bootstrap =
             self.pending_revision.is_some_and(|pending_revision| revision >= pending_revision);
-        if done {
+        if completes_bootstrap {
             self.pending_revision = None;
             self.expect_joins_until_ms = now_ms + self.seed_timeout_ms;
         }
-        done
+        completes_bootstrap
     }
 
     /// Returns whether seeds that were waiting at bootstrap are still expected to join shortly.
@@ -207,12 +208,12 @@ impl BootstrapState {
     /// seed has reported no cluster or timed out.
     fn should_bootstrap(&self, now_ms: u64) -> bool {
         let waited_ms = now_ms.saturating_sub(self.started_ms.unwrap_or(now_ms));
-        let all_resolved = self.seeds.iter().all(|seed| match seed.status {
+        let all_seeds_resolved = self.seeds.iter().all(|seed| match seed.status {
             SeedStatus::NoCluster | SeedStatus::LocalNode => true,
             SeedStatus::Unreachable => waited_ms >= self.seed_timeout_ms,
             SeedStatus::Unknown => waited_ms >= 2 * self.seed_timeout_ms,
         });
-        self.is_first_seed && all_resolved && now_ms >= self.yield_until_ms
+        self.is_first_seed && all_seeds_resolved && now_ms >= self.yield_until_ms
     }
 
     /// Returns the not-ready reason of a node that is still discovering its cluster.
@@ -236,9 +237,9 @@ impl BootstrapState {
 }
 
 impl Membership {
-    /// Returns the seeds that may belong to an earlier cluster of this first seed: they have
-    /// neither reported having no cluster nor joined this one. Seeds may be listed under aliases,
-    /// so the result is empty once the cluster has as many members as seeds.
+    /// On the first seed, returns the other seeds that have neither joined nor reported having no
+    /// cluster, and so may belong to an earlier cluster. The result is empty once there are as many
+    /// members as seeds, because seed addresses may be aliases.
     pub fn unresponsive_seeds(&self) -> Vec<&Address> {
         let bootstrap = &self.bootstrap;
         if !bootstrap.is_first_seed || self.members.len() > bootstrap.seed_addresses().count() {
@@ -249,12 +250,12 @@ impl Membership {
         let is_unresponsive =
             |seed: &Seed| matches!(seed.status, SeedStatus::Unknown | SeedStatus::Unreachable);
         let seeds = bootstrap.seeds.iter();
-        let unresponsive = seeds.filter(|seed| is_unresponsive(seed) && !is_member(seed));
-        unresponsive.map(|seed| &seed.address).collect()
+        let unresponsive_seeds = seeds.filter(|seed| is_unresponsive(seed) && !is_member(seed));
+        unresponsive_seeds.map(|seed| &seed.address).collect()
     }
 
-    /// Polls the seeds when due, and bootstraps a cluster if none exists and this node is entitled
-    /// to.
+    /// Polls the seeds when due, and bootstraps a cluster if none exists and this node is the first
+    /// seed.
     pub(super) fn discover_cluster(
         &mut self,
         now_ms: u64,
@@ -277,9 +278,9 @@ impl Membership {
     }
 
     fn poll_seed(&mut self, index: usize, now_us: u64) {
-        let summary = self.build_digest(now_us);
+        let digest = self.build_digest(now_us);
         let bootstrap = &mut self.bootstrap;
-        bootstrap.recent_requests.push_back((summary.round, index));
+        bootstrap.recent_requests.push_back((digest.round, index));
         if bootstrap.recent_requests.len() > TRACKED_REQUESTS_PER_SEED * bootstrap.seeds.len() {
             bootstrap.recent_requests.pop_front();
         }
@@ -287,7 +288,7 @@ impl Membership {
         seed.missed_responses = seed.missed_responses.saturating_add(1);
         self.effects.push(MembershipEffect::SendToAddress {
             address: seed.address.clone(),
-            message: GossipMessage::Digest(Box::new(summary)),
+            message: GossipMessage::Digest(Box::new(digest)),
         });
     }
 
@@ -317,8 +318,8 @@ impl Membership {
         }
     }
 
-    /// Handles contact with a peer that has no cluster either. Defers to it if it may bootstrap and
-    /// has the smaller id.
+    /// Handles contact between two nodes without a cluster. Postpones this node's bootstrap if the
+    /// peer may also bootstrap and has the smaller id.
     pub(super) fn on_bootstrap_candidate(
         &mut self,
         peer: NodeId,

@@ -31,7 +31,7 @@ impl ClockFilter {
     pub(super) fn add_sample(
         &mut self,
         sent_us: u64,
-        peer_us: u64,
+        peer_wall_us: u64,
         now_us: u64,
         local_offset_us: i64,
     ) {
@@ -42,7 +42,7 @@ impl ClockFilter {
             let midpoint_us = sent_us + round_trip_us / 2;
             // Use wrapping arithmetic, because a peer may report any time. The median limits the
             // effect of one bad clock.
-            let offset_us = peer_us.wrapping_sub(midpoint_us) as i64;
+            let offset_us = peer_wall_us.wrapping_sub(midpoint_us) as i64;
             self.samples.push_back((round_trip_us, offset_us.wrapping_add(local_offset_us)));
             if self.samples.len() > CLOCK_SAMPLES {
                 self.samples.pop_front();
@@ -59,22 +59,22 @@ impl Membership {
     /// Returns how far the peer's wall clock is ahead of the local one, in microseconds, or `None`
     /// before its first gossip response.
     pub fn clock_offset_us(&self, node: NodeId, now: Now) -> Option<i64> {
-        let peer_us = self.clocks.get(&node)?.offset_us()?;
-        Some(peer_us.wrapping_sub(wall_clock_offset_us(now)))
+        let peer_offset_us = self.clocks.get(&node)?.offset_us()?;
+        Some(peer_offset_us.wrapping_sub(wall_clock_offset_us(now)))
     }
 
     /// Returns how far the median wall clock of the members sampled since startup is ahead of the
     /// local monotonic clock, in microseconds. Returns `None` if there are peers but no samples
     /// yet. Uses the lower median, so that nothing expires early.
     pub fn median_clock_offset_us(&self, now: Now) -> Option<i64> {
-        let (mut clocks, mut is_alone) = (vec![wall_clock_offset_us(now)], true);
+        let (mut offsets_us, mut is_alone) = (vec![wall_clock_offset_us(now)], true);
         for member in self.peers() {
             let clock = self.clocks.get(&member.node);
-            clocks.extend(clock.and_then(ClockFilter::offset_us));
+            offsets_us.extend(clock.and_then(ClockFilter::offset_us));
             is_alone = false;
         }
-        let median_index = (clocks.len() - 1) / 2;
-        (is_alone || clocks.len() > 1).then(|| *clocks.select_nth_unstable(median_index).1)
+        let median_index = (offsets_us.len() - 1) / 2;
+        (is_alone || offsets_us.len() > 1).then(|| *offsets_us.select_nth_unstable(median_index).1)
     }
 }
 

@@ -35,7 +35,7 @@ impl Membership {
         let me = self.me_mut();
         me.status = MemberStatus::Leaving;
         me.heartbeat += 1;
-        self.members_changed();
+        self.on_members_changed();
         Ok(())
     }
 
@@ -62,20 +62,23 @@ impl Membership {
         member.status = MemberStatus::Removed;
         self.detector.remove_peer(node);
         self.clocks.remove(&node);
-        self.members_changed();
+        self.on_members_changed();
         Ok(())
     }
 
-    /// Completes decommissioning once this node is not in the newest layout, every live member that
-    /// counts toward layout changes has synced that layout and reads from it, and the caller
-    /// reports that no data is left to hand off (`is_drained`). Call periodically.
+    /// Completes decommissioning once all of these hold. Call periodically.
+    ///
+    /// - This node is not in the newest layout.
+    /// - Every live member that layout changes wait for has synced the newest layout and uses it
+    ///   for reads.
+    /// - No data is left to hand off (`is_drained`).
     pub fn try_finish_leaving(&mut self, is_drained: bool) -> Vec<MembershipEffect> {
         if self.me().status == MemberStatus::Leaving && is_drained && self.is_handoff_complete() {
             let me = self.me_mut();
             me.status = MemberStatus::Removed;
             me.heartbeat += 1;
             self.leave_announcement_round = Some(self.gossip.peek_next_round());
-            self.members_changed();
+            self.on_members_changed();
         }
         self.take_effects()
     }
@@ -85,8 +88,8 @@ impl Membership {
             return false;
         };
         let is_in_layout = newest.layout.nodes().contains(&self.identity.node);
-        // If this node already reads from the newest layout, the members that are down must have
-        // synced it too.
+        // Check only live peers: this node reads from the newest layout only after all members,
+        // including those now down, have synced that layout.
         let mut live_peers = self
             .peers()
             .filter(|member| self.is_required_member(member) && self.is_up(member.node));

@@ -38,8 +38,8 @@ const FANOUT: usize = 3;
 /// Average number of rounds between contacts with a seed that is not a live member. Such a seed may
 /// be on the other side of a network partition.
 const ROUNDS_PER_SEED_CONTACT: u64 = 8;
-/// A restarted or paused node resumes serving after this many gossip rounds without a response. All
-/// peers then appear to be down, which must not make it reject writes.
+/// A restarted or paused node resumes serving after this many unanswered gossip rounds, so that it
+/// accepts writes even if all peers are down.
 const MAX_CATCH_UP_ROUNDS: u32 = 3;
 /// A gap between ticks counts as a process pause if it exceeds this many gossip intervals and
 /// `MIN_PAUSE_THRESHOLD_MS`.
@@ -99,7 +99,8 @@ pub struct GossipDelta {
     /// Full entries of members that the receiver does not know, or knows only in an older
     /// incarnation.
     pub members: Vec<Member>,
-    /// Newer heartbeat state for members that the receiver already knows.
+    /// Heartbeat states that are newer than the receiver's copies, for members that the receiver
+    /// already knows.
     pub heartbeats: Vec<HeartbeatState>,
     /// The sender's retained layouts in ascending order, if the receiver does not have the newest.
     /// At most `MAX_LAYOUTS`.
@@ -156,10 +157,11 @@ pub(super) struct GossipSchedule {
     next_round: u64,
     due_ms: u64,
     urgent_due_ms: u64,
-    urgent: bool,
+    has_urgent_change: bool,
     contact_all_seeds: bool,
-    caught_up: bool,
-    /// Whether only the requested catalog entries are missing before this node has caught up.
+    is_caught_up: bool,
+    /// Whether this node will be caught up with the cluster as soon as the catalog entries that it
+    /// requested arrive.
     awaits_catalog_entries: bool,
     catch_up_rounds: u32,
     last_tick_ms: Option<u64>,
@@ -176,9 +178,9 @@ impl GossipSchedule {
             next_round: first_round,
             due_ms: 0,
             urgent_due_ms: 0,
-            urgent: true,
+            has_urgent_change: true,
             contact_all_seeds: true,
-            caught_up: false,
+            is_caught_up: false,
             awaits_catalog_entries: false,
             catch_up_rounds: 0,
             last_tick_ms: None,
@@ -187,7 +189,7 @@ impl GossipSchedule {
 
     /// Schedules an early gossip round to spread a change.
     pub(super) fn expedite(&mut self) {
-        self.urgent = true;
+        self.has_urgent_change = true;
     }
 
     /// Makes the next gossip round also contact all seeds.
@@ -196,12 +198,12 @@ impl GossipSchedule {
     }
 
     pub(super) fn mark_caught_up(&mut self) {
-        self.caught_up = true;
+        self.is_caught_up = true;
         self.catch_up_rounds = 0;
     }
 
     pub(super) fn is_caught_up(&self) -> bool {
-        self.caught_up
+        self.is_caught_up
     }
 
     /// Returns the next round's number without allocating it.
@@ -227,14 +229,16 @@ impl Membership {
         now_us: u64,
         rng: &mut dyn FnMut() -> u64,
     ) {
-        let regular = now_ms >= self.gossip.due_ms;
-        let urgent = self.gossip.urgent && now_ms >= self.gossip.urgent_due_ms;
-        if !regular && !urgent {
+        let is_regular_round_due = now_ms >= self.gossip.due_ms;
+        let is_urgent_round_due =
+            self.gossip.has_urgent_change && now_ms >= self.gossip.urgent_due_ms;
+        if !is_regular_round_due && !is_urgent_round_due {
             return;
         }
-        let caught_up = self.gossip.caught_up;
-        let peers = self.sample_peers(if urgent || !caught_up { FANOUT } else { 1 }, rng);
-        if regular {
+        let is_caught_up = self.gossip.is_caught_up;
+        let peers =
+            self.sample_peers(if is_urgent_round_due || !is_caught_up { FANOUT } else { 1 }, rng);
+        if is_regular_round_due {
             // Add up to 1/8 interval of jitter, so that nodes that started together do not stay
             // synchronized.
             let jitter_ms = rng() % (self.timing.gossip_interval_ms / 8).max(1);
@@ -244,14 +248,14 @@ impl Membership {
                 // Request persistence again, in case the store write failed.
                 self.requested_revision = 0;
             }
-            if !caught_up {
+            if !is_caught_up {
                 self.gossip.catch_up_rounds += 1;
                 if self.gossip.catch_up_rounds > MAX_CATCH_UP_ROUNDS {
                     self.gossip.mark_caught_up();
                 }
             }
         }
-        self.gossip.urgent = false;
+        self.gossip.has_urgent_change = false;
         self.gossip.urgent_due_ms = now_ms + self.timing.urgent_interval_ms;
         for (to, address) in &peers {
             let message = GossipMessage::Digest(Box::new(self.build_digest(now_us)));
@@ -262,9 +266,9 @@ impl Membership {
             });
         }
         let contact_all = std::mem::take(&mut self.gossip.contact_all_seeds);
-        let contact_one =
-            regular && (peers.is_empty() || rng().is_multiple_of(ROUNDS_PER_SEED_CONTACT));
-        if contact_all || contact_one {
+        let contact_one_seed = is_regular_round_due
+            && (peers.is_empty() || rng().is_multiple_of(ROUNDS_PER_SEED_CONTACT));
+        if contact_all || contact_one_seed {
             self.contact_seeds(contact_all, now_us, rng);
         }
     }
@@ -288,7 +292,7 @@ impl Membership {
 
     /// Sends a digest to all seeds that are not live members, or to a random one, and to any nodes
     /// waiting to join.
-    fn contact_seeds(&mut self, all: bool, now_us: u64, rng: &mut dyn FnMut() -> u64) {
+    fn contact_seeds(&mut self, contact_all: bool, now_us: u64, rng: &mut dyn FnMut() -> u64) {
         let is_live_member = |address: &Address| {
             self.peers()
                 .any(|member| member.address == *address && self.detector.is_up(member.node))
@@ -299,7 +303,7 @@ impl Membership {
             .filter(|address| !is_live_member(address))
             .cloned()
             .collect();
-        if !all && !seeds.is_empty() {
+        if !contact_all && !seeds.is_empty() {
             let index = (rng() % seeds.len() as u64) as usize;
             seeds = vec![seeds.swap_remove(index)];
         }
@@ -325,7 +329,7 @@ impl Membership {
         if tick_gap_ms
             > MIN_PAUSE_THRESHOLD_MS.max(PAUSE_THRESHOLD_ROUNDS * self.timing.gossip_interval_ms)
         {
-            self.gossip.caught_up = false;
+            self.gossip.is_caught_up = false;
             self.gossip.catch_up_rounds = 0;
             self.gossip.expedite();
         }
@@ -363,8 +367,8 @@ impl Membership {
             return;
         }
         if !self.bootstrap.is_durable() {
-            // Do not respond until the bootstrap is durable: a crash could falsify either response.
-            // The peer will retry.
+            // Ignore the digest until the newly bootstrapped cluster is durable: until then,
+            // neither "no cluster" nor the cluster id is a safe response. The peer will retry.
             return;
         }
         match (self.cluster, digest.cluster) {
@@ -441,25 +445,30 @@ impl Membership {
             }
         }
         let peer_digests = delta.entry_digests.unwrap_or_default();
-        let (to_send, to_fetch) = self.catalog.diff(&peer_digests);
+        let (entry_ids_to_send, entry_ids_to_fetch) = self.catalog.diff(&peer_digests);
         self.on_message_from(from, now_ms);
         if let Some(in_reply_to) = in_reply_to {
-            // A response proves that the peer has merged that round's digest, including any
-            // departure announced in it.
+            // Stop announcing this node's departure once a peer responds to a gossip round that
+            // carried the announcement.
             self.leave_announcement_round = self
                 .leave_announcement_round
                 .filter(|&first_round| in_reply_to.round < first_round);
-            // This node must not serve until it has the peer's catalog entries.
-            self.gossip.awaits_catalog_entries = !to_fetch.is_empty() && !self.gossip.caught_up;
-            if to_fetch.is_empty() {
+            // Count as caught up, and so ready to serve, only once the peer's differing catalog
+            // entries have arrived.
+            self.gossip.awaits_catalog_entries =
+                !entry_ids_to_fetch.is_empty() && !self.gossip.is_caught_up;
+            if entry_ids_to_fetch.is_empty() {
                 self.gossip.mark_caught_up();
             }
             let clock = self.clocks.entry(from).or_default();
-            let base_us =
+            let local_offset_us =
                 expiry::wall_clock_offset_us(Now { wall_us: now_us, monotonic_ms: now_ms });
-            clock.add_sample(in_reply_to.wall_us, delta.wall_us, now_us, base_us);
+            clock.add_sample(in_reply_to.wall_us, delta.wall_us, now_us, local_offset_us);
         }
-        if delta.requested.is_empty() && to_send.is_empty() && to_fetch.is_empty() {
+        if delta.requested.is_empty()
+            && entry_ids_to_send.is_empty()
+            && entry_ids_to_fetch.is_empty()
+        {
             return;
         }
         let mut reply = self.empty_delta(None, now_us);
@@ -472,11 +481,11 @@ impl Membership {
         if delta.requested.full_catalog && peer_catalog_digest != Some(self.catalog_digest.legacy) {
             reply.catalog = Some(self.catalog.clone());
         }
-        let entry_ids: BTreeSet<u64> = &delta.requested.catalog_entries | &to_send;
+        let entry_ids: BTreeSet<u64> = &delta.requested.catalog_entries | &entry_ids_to_send;
         if !entry_ids.is_empty() {
             reply.catalog = Some(self.catalog.subset(&entry_ids));
         }
-        reply.requested.catalog_entries = to_fetch;
+        reply.requested.catalog_entries = entry_ids_to_fetch;
         self.send_delta(from, delta.address, reply);
     }
 
@@ -506,7 +515,7 @@ impl Membership {
                 });
                 false
             }
-            // The peer had no cluster when it sent this delta, and will join later.
+            // Ignore the delta: the peer had no cluster when sending it, and will join later.
             (Some(_), None) => false,
             (Some(_), Some(_)) => true,
         }

@@ -54,11 +54,11 @@ pub(super) struct LayoutHistory {
     entries: Vec<LayoutEntry>,
     /// The layout version that this node reads from, or 0 if there is none yet.
     read_version: u64,
-    /// The revision that must be durable before the new read version is gossiped, so that a crash
-    /// cannot undo what peers rely on.
+    /// The membership record revision that must be durable before this node gossips its new read
+    /// layout version. Peers rely on that version, so a crash must not undo it.
     announce_after_revision: Option<u64>,
     /// Whether members or layouts changed since `advance_layouts` last ran.
-    dirty: bool,
+    needs_reevaluation: bool,
 }
 
 impl LayoutHistory {
@@ -69,7 +69,7 @@ impl LayoutHistory {
             history.insert(LayoutEntry::new(layout));
         }
         history.read_version = read_version;
-        history.dirty = true;
+        history.needs_reevaluation = true;
         history
     }
 
@@ -82,7 +82,8 @@ impl LayoutHistory {
         self.read_version
     }
 
-    /// Returns whether a new read version is waiting to be persisted before it is gossiped.
+    /// Returns whether this node's new read layout version must still be persisted before being
+    /// gossiped.
     pub(super) fn awaits_persist(&self) -> bool {
         self.announce_after_revision.is_some()
     }
@@ -105,24 +106,24 @@ impl LayoutHistory {
 
     /// Requests a re-evaluation of which layout to read from and which to drop.
     pub(super) fn mark_dirty(&mut self) {
-        self.dirty = true;
+        self.needs_reevaluation = true;
     }
 
     /// Adds a layout. Of two with the same version, the greater digest wins. Returns false if
     /// nothing changed.
     fn insert(&mut self, entry: LayoutEntry) -> bool {
         let version = entry.id.0;
-        let index = self.entries.partition_point(|old| old.id.0 < version);
+        let index = self.entries.partition_point(|existing_entry| existing_entry.id.0 < version);
         match self.entries.get_mut(index) {
-            Some(old) if old.id.0 == version => {
-                if old.id >= entry.id {
+            Some(existing_entry) if existing_entry.id.0 == version => {
+                if existing_entry.id >= entry.id {
                     return false;
                 }
-                *old = entry;
+                *existing_entry = entry;
             }
             _ => self.entries.insert(index, entry),
         }
-        self.dirty = true;
+        self.needs_reevaluation = true;
         true
     }
 
@@ -130,8 +131,9 @@ impl LayoutHistory {
     fn enforce_limit(&mut self) {
         while self.entries.len() > MAX_LAYOUTS {
             let read_version = self.read_version;
-            let oldest = self.entries.iter().position(|old| old.id.0 != read_version);
-            self.entries.remove(oldest.unwrap_or(0));
+            let oldest_index =
+                self.entries.iter().position(|existing_entry| existing_entry.id.0 != read_version);
+            self.entries.remove(oldest_index.unwrap_or(0));
         }
     }
 }
@@ -140,7 +142,8 @@ impl Membership {
     /// Returns the layout that reads use, or `None` until this node is in a cluster.
     pub fn read_layout(&self) -> Option<&Layout> {
         let current = self.history.get(self.history.read_version);
-        // Until a read layout is chosen, the oldest layout is the safest.
+        // Fall back to the oldest retained layout, the safest choice until a read layout is
+        // selected.
         let entry = current.or_else(|| self.history.entries.first());
         entry.map(|entry| &entry.layout)
     }
@@ -157,9 +160,10 @@ impl Membership {
         self.me().layout_synced >= self.history.read_version
     }
 
-    /// Returns the newest layout version if this node should sync it now, which requires that every
-    /// live required member has seen it. A transfer started then fetches all data that the layouts
-    /// in [`Membership::write_layouts`] assign to this node. Call `on_synced` when it completes.
+    /// Returns the newest layout's version if this node should now fetch its data for that layout.
+    /// Returns `None` if already synced, or if a live member that the change waits for has not seen
+    /// the layout yet. The transfer must cover all of [`Membership::write_layouts`]; call
+    /// `on_synced` afterwards.
     pub fn version_to_sync(&self) -> Option<u64> {
         let newest = self.history.newest()?;
         let me = self.me();
@@ -171,12 +175,12 @@ impl Membership {
             return None;
         }
         let version = newest.id.0;
-        let has_not_seen = |member: &Member| {
+        let has_not_seen_layout = |member: &Member| {
             self.is_required_member(member)
                 && self.is_up(member.node)
                 && member.layout_seen < version
         };
-        (!self.members.values().any(has_not_seen)).then_some(version)
+        (!self.members.values().any(has_not_seen_layout)).then_some(version)
     }
 
     /// Records that this node holds all data assigned to it by the given layout and the older
@@ -199,7 +203,7 @@ impl Membership {
         me.heartbeat += 1;
         if is_in_layout && me.status == MemberStatus::Joining {
             me.status = MemberStatus::Up;
-            self.members_changed();
+            self.on_members_changed();
         }
         self.on_layout_progress();
         self.advance_layouts();
@@ -213,15 +217,14 @@ impl Membership {
         let is_obsolete = self.history.get(self.history.read_version).is_some()
             && version < self.history.entries[0].id.0;
         if is_obsolete || !self.history.insert(entry) {
-            // The layout is already known, or is older than all retained ones and so no longer
-            // read.
+            // Ignore a layout that is already known, or older than every retained layout.
             return;
         }
         self.history.enforce_limit();
-        let newest = self.history.newest().map_or(0, |entry| entry.id.0);
+        let newest_version = self.history.newest().map_or(0, |entry| entry.id.0);
         let (read_version, me) = (self.history.read_version, self.me());
-        // If the new layout replaces a same-version layout that this node had synced, retract that
-        // claim.
+        // If the new layout replaces a competing proposal that this node had synced, stop reporting
+        // that layout version as synced.
         let synced = self.history.get(me.layout_synced);
         let must_retract =
             me.layout_synced == version && synced.is_some_and(|entry| !me.has_synced(entry.id));
@@ -232,7 +235,7 @@ impl Membership {
             (true, None) => (0, 0),
         };
         let me = self.me_mut();
-        me.layout_seen = newest;
+        me.layout_seen = newest_version;
         me.layout_synced = synced;
         me.synced_fingerprint = fingerprint;
         me.heartbeat += 1;
@@ -250,7 +253,7 @@ impl Membership {
         me.synced_fingerprint = layout_fingerprint(id.1);
         me.status = MemberStatus::Up;
         me.heartbeat += 1;
-        self.members_changed();
+        self.on_members_changed();
         self.on_layout_progress();
     }
 
@@ -281,23 +284,24 @@ impl Membership {
     /// Advances the read layout if that is safe, and drops the layouts that no member reads from
     /// any more.
     pub(super) fn advance_layouts(&mut self) {
-        if !std::mem::take(&mut self.history.dirty) {
+        if !std::mem::take(&mut self.history.needs_reevaluation) {
             return;
         }
-        let Some(newest) = self.history.newest().map(|entry| entry.id) else {
+        let Some(newest_id) = self.history.newest().map(|entry| entry.id) else {
             return;
         };
-        let oldest = self.history.entries[0].id.0;
-        let required = || self.members.values().filter(|member| self.is_required_member(member));
-        let all_synced =
-            self.knows_all_layout_nodes() && required().all(|member| member.has_synced(newest));
-        let current = self.history.get(self.history.read_version);
-        let mut read_version = current.map_or(0, |entry| entry.id.0);
+        let oldest_version = self.history.entries[0].id.0;
+        let required_members =
+            || self.members.values().filter(|member| self.is_required_member(member));
+        let all_synced = self.knows_all_layout_nodes()
+            && required_members().all(|member| member.has_synced(newest_id));
+        let read_entry = self.history.get(self.history.read_version);
+        let mut read_version = read_entry.map_or(0, |entry| entry.id.0);
         if all_synced {
-            read_version = read_version.max(newest.0);
+            read_version = read_version.max(newest_id.0);
         }
-        // It is safe to follow another member's read layout: every member has synced it, and all
-        // writes still reach it.
+        // Adopt the highest layout version that any serving member reads from. This is safe: every
+        // member has synced that layout, and all writes still reach its replicas.
         let is_serving =
             |member: &&Member| matches!(member.status, MemberStatus::Up | MemberStatus::Leaving);
         for member in self.members.values().filter(is_serving) {
@@ -306,18 +310,20 @@ impl Membership {
             }
         }
         if self.history.get(read_version).is_none() {
-            // This node is new and has not learned the peers' read layout yet, or its disk was
-            // restored from an old copy.
-            read_version = oldest;
+            // Fall back to the oldest retained layout: this node is new and has not learned the
+            // peers' read layout yet, or its disk was restored from an old copy.
+            read_version = oldest_version;
         }
         let read_version_changed = read_version != self.history.read_version;
         self.history.read_version = read_version;
-        let knows_all = self.knows_all_layout_nodes();
-        let required = self.members.values().filter(|member| self.is_required_member(member));
-        let min_read_version = required.map(|member| member.layout_read).min();
-        let keep_from = min_read_version.filter(|_| knows_all).unwrap_or(0).min(read_version);
+        let knows_all_nodes = self.knows_all_layout_nodes();
+        let required_members =
+            self.members.values().filter(|member| self.is_required_member(member));
+        let min_read_version = required_members.map(|member| member.layout_read).min();
+        let min_retained_version =
+            min_read_version.filter(|_| knows_all_nodes).unwrap_or(0).min(read_version);
         let previous_len = self.history.entries.len();
-        self.history.entries.retain(|entry| entry.id.0 >= keep_from);
+        self.history.entries.retain(|entry| entry.id.0 >= min_retained_version);
         if read_version_changed || self.history.entries.len() < previous_len {
             self.effects.push(MembershipEffect::LayoutChanged);
             self.on_layout_progress();
@@ -327,7 +333,7 @@ impl Membership {
         }
     }
 
-    /// Gossips this node's new read version once it is durable.
+    /// Gossips the layout version that this node now reads from, once that choice is durable.
     pub(super) fn announce_read_layout(&mut self, durable_revision: u64) {
         if self.history.announce_after_revision.is_some_and(|revision| durable_revision >= revision)
         {

@@ -11,15 +11,16 @@ use serde::{Deserialize, Serialize};
 
 /// Name of the store's metadata record for the heartbeat lease. Older releases ignore it.
 pub const LEASE_RECORD: &str = "lease";
-/// Minimum number of heartbeats per lease: four seconds at the default interval. A longer lease
-/// would need fewer writes, but would miss more recent copies.
+/// Minimum number of heartbeats that a lease reserves in advance: four seconds at the default
+/// interval. A longer lease would need fewer disk writes, but could not detect a restore from a
+/// recent copy of the data directory.
 const MIN_LEASE_HEARTBEATS: u64 = 4;
-/// Minimum duration of a lease with short gossip intervals. A slow disk has half of it to write the
-/// next lease. If a layout change exhausts the lease just before a crash, the only cost is one
-/// unnecessary resync.
+/// Minimum time that a heartbeat lease covers, which matters with short gossip intervals. Renewal
+/// starts halfway through, leaving a slow disk time to write. Overrunning the lease just before a
+/// crash only costs an unnecessary resync.
 const MIN_LEASE_DURATION_MS: u64 = 2_000;
-/// Number of heartbeats in the lease written at shutdown: more than a shutdown can use. Later
-/// copies are detected by the next incarnation instead.
+/// Number of heartbeats reserved by the lease written at shutdown: more than a shutdown can use. A
+/// data directory copied after shutdown is detected by its outdated incarnation instead.
 const SHUTDOWN_LEASE_HEARTBEATS: u64 = 10_000;
 
 /// A persisted upper bound on the heartbeats that a node may announce.
@@ -34,8 +35,8 @@ pub struct HeartbeatLease {
 }
 
 impl HeartbeatLease {
-    /// Returns a new lease for a node at the heartbeat in `current`, or `None` if at least half of
-    /// `last` remains. `last` is the latest lease submitted to the store.
+    /// Returns a lease that extends beyond the node's `current` heartbeat, or `None` if at least
+    /// half of `last`, the latest lease sent to the store, remains.
     pub fn renew_if_due(
         last: Option<HeartbeatLease>,
         interval_ms: u64,

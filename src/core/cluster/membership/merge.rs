@@ -12,8 +12,8 @@ use super::{
 };
 use crate::layout::Layout;
 
-/// Number of conflicting entries from another address that are tolerated before a duplicate name is
-/// reported. A restored or moved node sees its own old entry once or twice.
+/// Number of gossiped entries with this node's name but another address that are tolerated before
+/// reporting a duplicate name. A restored or moved node sees its own old entry once or twice.
 const TOLERATED_IDENTITY_CONFLICTS: u32 = 2;
 impl Membership {
     /// Joins the cluster of a peer that responded to this node's poll. Returns false if a fault
@@ -28,7 +28,8 @@ impl Membership {
                 });
                 return false;
             }
-            // The cluster has an entry for this node, but the node has no state, so it was wiped.
+            // Rejoin with a higher incarnation: the cluster knows this node but the node has no
+            // state, so its disk was wiped.
             let Some(incarnation) = old_entry.incarnation.max(self.me().incarnation).checked_add(1)
             else {
                 self.report_fault(MembershipFault::InvalidIncarnation {
@@ -40,7 +41,7 @@ impl Membership {
         }
         self.cluster = Some(cluster);
         self.gossip.contact_all_seeds();
-        self.members_changed();
+        self.on_members_changed();
         if let Some(layout) = delta.layouts.last() {
             let (partitions, replicas) = (layout.partitions(), layout.replicas());
             if (partitions, replicas) != (self.identity.partitions, self.identity.replicas) {
@@ -68,41 +69,46 @@ impl Membership {
         }
     }
 
-    pub(super) fn merge_member(&mut self, remote: Member, now_ms: u64) {
-        if remote.node == self.identity.node {
-            self.on_own_entry(&remote);
+    pub(super) fn merge_member(&mut self, remote_entry: Member, now_ms: u64) {
+        if remote_entry.node == self.identity.node {
+            self.on_own_entry(&remote_entry);
             return;
         }
-        let (is_significant, conflicting_name) = match self.members.get(&remote.node) {
+        let (changes_member_list, conflicting_name) = match self.members.get(&remote_entry.node) {
             None if self.members.len() >= MAX_MEMBERS => {
-                self.report_fault(MembershipFault::TooManyMembers { name: remote.name });
+                self.report_fault(MembershipFault::TooManyMembers { name: remote_entry.name });
                 return;
             }
             None => (true, None),
-            Some(local) if local.name != remote.name => (false, Some(local.name.clone())),
-            Some(local) if local.precedence() >= remote.precedence() => return,
-            Some(local) => {
-                if local.layout_progress() != remote.layout_progress() {
+            Some(local_entry) if local_entry.name != remote_entry.name => {
+                (false, Some(local_entry.name.clone()))
+            }
+            Some(local_entry) if local_entry.precedence() >= remote_entry.precedence() => return,
+            Some(local_entry) => {
+                if local_entry.layout_progress() != remote_entry.layout_progress() {
                     // A layout change waits for every member's progress, so forward the update
                     // immediately.
                     self.history.mark_dirty();
                     self.gossip.expedite();
                 }
-                let same_incarnation = local.heartbeat_state().incarnation_id()
-                    == remote.heartbeat_state().incarnation_id();
-                (!same_incarnation || local.status != remote.status, None)
+                let same_incarnation = local_entry.heartbeat_state().incarnation_id()
+                    == remote_entry.heartbeat_state().incarnation_id();
+                (!same_incarnation || local_entry.status != remote_entry.status, None)
             }
         };
         if let Some(existing) = conflicting_name {
-            self.report_fault(MembershipFault::NodeIdCollision { existing, rejected: remote.name });
+            self.report_fault(MembershipFault::NodeIdCollision {
+                existing,
+                rejected: remote_entry.name,
+            });
             return;
         }
-        let (node, status) = (remote.node, remote.status);
-        self.record_previous_incarnation(node, remote.incarnation);
-        self.members.insert(node, remote);
+        let (node, status) = (remote_entry.node, remote_entry.status);
+        self.record_previous_incarnation(node, remote_entry.incarnation);
+        self.members.insert(node, remote_entry);
         self.update_liveness(node, status, now_ms);
-        if is_significant {
-            self.members_changed();
+        if changes_member_list {
+            self.on_members_changed();
         }
     }
 
@@ -117,18 +123,19 @@ impl Membership {
         for heartbeat in heartbeats.iter().take(MAX_MEMBERS) {
             match self.members.get_mut(&heartbeat.node) {
                 None => entries_to_fetch.push(heartbeat.node),
-                Some(local) if local.precedence() >= heartbeat.precedence() => {}
-                // A new incarnation requires the full entry, which also reveals any process that
-                // claims this node's identity.
-                Some(local)
-                    if local.heartbeat_state().incarnation_id() != heartbeat.incarnation_id() =>
+                Some(local_entry) if local_entry.precedence() >= heartbeat.precedence() => {}
+                // Request the member's full entry for a new incarnation. The full entry also
+                // reveals any process that claims this node's identity.
+                Some(local_entry)
+                    if local_entry.heartbeat_state().incarnation_id()
+                        != heartbeat.incarnation_id() =>
                 {
                     entries_to_fetch.push(heartbeat.node)
                 }
-                Some(local) => {
-                    let mut remote = local.clone();
-                    remote.apply_heartbeat(heartbeat);
-                    self.merge_member(remote, now_ms);
+                Some(local_entry) => {
+                    let mut remote_entry = local_entry.clone();
+                    remote_entry.apply_heartbeat(heartbeat);
+                    self.merge_member(remote_entry, now_ms);
                 }
             }
         }
@@ -144,28 +151,30 @@ impl Membership {
         }
     }
 
-    /// Handles a gossiped entry about this node. A newer one means that an operator removed the
-    /// node, or that its disk was wiped or restored. In the second case the node takes a higher
-    /// incarnation, like a suspected member in SWIM (Das, Gupta, Motivala, DSN 2002).
-    fn on_own_entry(&mut self, remote: &Member) {
+    /// Handles a gossiped member entry about this node. An entry newer than the local one means
+    /// that an operator removed the node, or that its disk was wiped or restored. After a wipe or
+    /// restore the node takes a higher incarnation, like a suspected member in SWIM (Das, Gupta,
+    /// Motivala, DSN 2002).
+    fn on_own_entry(&mut self, remote_entry: &Member) {
         let me = self.me();
-        if remote.name != me.name {
+        if remote_entry.name != me.name {
             self.report_fault(MembershipFault::NodeIdCollision {
                 existing: self.identity.name.clone(),
-                rejected: remote.name.clone(),
+                rejected: remote_entry.name.clone(),
             });
             return;
         }
-        // Ignore stale entries. A removed node also no longer defends its name.
-        if remote.precedence() <= me.precedence() || me.status == MemberStatus::Removed {
+        // Ignore the entry if it is no newer than the local entry, or if this node has already been
+        // removed.
+        if remote_entry.precedence() <= me.precedence() || me.status == MemberStatus::Removed {
             return;
         }
-        if remote.status == MemberStatus::Removed {
-            self.on_own_removal(remote);
+        if remote_entry.status == MemberStatus::Removed {
+            self.on_own_removal(remote_entry);
             return;
         }
-        let address = remote.address.clone();
-        let Some(incarnation) = remote.incarnation.checked_add(1) else {
+        let address = remote_entry.address.clone();
+        let Some(incarnation) = remote_entry.incarnation.checked_add(1) else {
             self.report_fault(MembershipFault::InvalidIncarnation { address });
             return;
         };
@@ -177,35 +186,37 @@ impl Membership {
         }
         let me = self.me_mut();
         me.incarnation = incarnation;
-        // The entry may come from a newer data directory, so adopt its join incarnation.
-        me.join_incarnation = me.join_incarnation.max(remote.join_incarnation);
-        // The local data is older than that entry, so the node must be rebuilt.
+        // Keep the higher join incarnation: the gossiped entry may stem from a data directory
+        // created after the local one.
+        me.join_incarnation = me.join_incarnation.max(remote_entry.join_incarnation);
+        // Mark this node as unsynced to force a rebuild: the local data predates the gossiped
+        // entry.
         me.layout_synced = 0;
         me.synced_fingerprint = 0;
         self.effects.push(MembershipEffect::RenewIncarnation);
-        self.members_changed();
+        self.on_members_changed();
     }
 
     /// Handles gossip that this node was removed. The node stops serving, because its rows could
     /// resurrect items whose tombstones were purged since. A node that started empty has no such
     /// rows, and rejoins as new.
-    fn on_own_removal(&mut self, remote: &Member) {
+    fn on_own_removal(&mut self, remote_entry: &Member) {
         let me = self.me();
-        let is_current_incarnation =
-            remote.heartbeat_state().incarnation_id() == me.heartbeat_state().incarnation_id();
+        let is_current_incarnation = remote_entry.heartbeat_state().incarnation_id()
+            == me.heartbeat_state().incarnation_id();
         if self.started_empty && me.status == MemberStatus::Joining && !is_current_incarnation {
-            let max_incarnation = remote.incarnation.max(me.incarnation);
+            let max_incarnation = remote_entry.incarnation.max(me.incarnation);
             if let Some(incarnation) = max_incarnation.checked_add(1) {
                 self.rejoin_as_new(incarnation);
-                self.members_changed();
+                self.on_members_changed();
                 return;
             }
         }
         let me = self.me_mut();
-        me.join_incarnation = remote.join_incarnation;
-        me.incarnation = me.incarnation.max(remote.incarnation);
+        me.join_incarnation = remote_entry.join_incarnation;
+        me.incarnation = me.incarnation.max(remote_entry.incarnation);
         me.status = MemberStatus::Removed;
-        self.members_changed();
+        self.on_members_changed();
         self.set_fatal_fault(MembershipFault::Removed);
     }
 }

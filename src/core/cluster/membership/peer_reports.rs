@@ -53,8 +53,8 @@ impl Membership {
         self.fatal_fault = Some(fault);
     }
 
-    /// Saves the last heartbeat of a member's previous incarnation when it restarts. The admission
-    /// check uses it to detect a stale copy of that member's data directory.
+    /// Saves a member's last heartbeat from before its restart. The startup admission check uses
+    /// that heartbeat to detect a stale copy of the member's data directory.
     pub(super) fn record_previous_incarnation(&mut self, node: NodeId, new_incarnation: u64) {
         if let Some(previous) = self.members.get(&node)
             && previous.incarnation < new_incarnation

@@ -41,13 +41,15 @@ impl Membership {
             self.placement.stable_since_ms = Some(now_ms);
         }
         let stable_since_ms = *self.placement.stable_since_ms.get_or_insert(now_ms);
-        let Some(newest) = self.history.newest() else {
+        let Some(newest_entry) = self.history.newest() else {
             return;
         };
-        let is_forming = newest.layout.nodes().len() < newest.layout.replicas() as usize;
-        let divisor = if is_forming { INITIAL_DEBOUNCE_DIVISOR } else { 1 };
-        let debounce_ms = DEBOUNCE_ROUNDS * self.timing.gossip_interval_ms / divisor;
-        // A node that has not caught up through gossip would propose from stale state.
+        let is_forming =
+            newest_entry.layout.nodes().len() < newest_entry.layout.replicas() as usize;
+        let debounce_divisor = if is_forming { INITIAL_DEBOUNCE_DIVISOR } else { 1 };
+        let debounce_ms = DEBOUNCE_ROUNDS * self.timing.gossip_interval_ms / debounce_divisor;
+        // Wait until the member list is stable and gossip has caught up, to avoid proposing a
+        // layout from stale state.
         if now_ms < stable_since_ms + debounce_ms || !self.gossip.is_caught_up() {
             return;
         }
@@ -57,13 +59,13 @@ impl Membership {
             return;
         }
         let candidates = self.candidates();
-        let inputs = (candidates, newest.id, may_propose);
+        let inputs = (candidates, newest_entry.id, may_propose);
         if self.placement.last_inputs.as_ref() == Some(&inputs) {
             return;
         }
-        let next = newest.layout.next(&inputs.0);
-        let is_unchanged = next.has_same_assignment(&newest.layout);
-        let is_in_layout = newest.layout.nodes().contains(&self.identity.node);
+        let next_layout = newest_entry.layout.next(&inputs.0);
+        let is_unchanged = next_layout.has_same_assignment(&newest_entry.layout);
+        let is_in_layout = newest_entry.layout.nodes().contains(&self.identity.node);
         self.placement.last_inputs = Some(inputs);
         if is_unchanged {
             // A joining node with weight 0, or a share below one partition, will get no data, so it
@@ -72,13 +74,13 @@ impl Membership {
                 self.mark_newest_synced();
             }
         } else if may_propose {
-            self.add_layout(next);
+            self.add_layout(next_layout);
         }
     }
 
-    /// Returns whether this node is the layout proposer: the first live member by status and id.
-    /// Nodes in the layout rank first, so that proposals rarely come from a node that its peers do
-    /// not count yet.
+    /// Returns whether this node is the layout proposer: the highest-ranked live member. Members in
+    /// the layout rank first, since all peers know them, then members with status `Up`, then lower
+    /// ids.
     fn is_proposer(&self) -> bool {
         let layout_nodes = self.layout().map_or(&[][..], |layout| layout.nodes());
         let priority = |member: &Member| {

@@ -28,7 +28,8 @@ impl Membership {
             MemberStatus::Joining => return Err(NotReadyReason::Joining),
             MemberStatus::Up | MemberStatus::Leaving => {}
         }
-        // While the cluster is forming, writes would be stored only on the bootstrap node.
+        // Report not ready while the cluster is forming, because writes would be stored only on the
+        // bootstrap node.
         let is_single_node_layout = self.layout().is_some_and(|layout| layout.nodes().len() == 1);
         let has_joining_peers = self.peers().any(|member| member.status == MemberStatus::Joining);
         if is_single_node_layout && (has_joining_peers || self.bootstrap.expects_joins(now_ms)) {
@@ -53,17 +54,16 @@ impl Membership {
         if !self.peers().any(|peer| self.is_up(peer.node)) {
             return Err(NotReadyReason::Isolated);
         }
-        // To avoid blocking sequential starts, do not wait for a rebuild while a peer is down,
-        // unless this node started empty.
+        // Report not ready during a rebuild, but only if all peers are up or this node started
+        // empty. Otherwise starting the nodes one at a time could block forever.
         let all_peers_up = self.peers().all(|peer| self.is_up(peer.node));
         if !self.is_synced_for_reads() && (self.started_empty || all_peers_up) {
             return Err(NotReadyReason::Rebuilding);
         }
-        // In a newly bootstrapped cluster, all reads, including those of table metadata, go to one
-        // node until every node uses the next layout. Wait for that only if this node has never
-        // been ready.
-        let is_new = self.started_empty && !self.has_been_ready;
-        if is_new && !self.peers_share_read_layout() {
+        // On a node's first start, report not ready until all live peers read from a multi-node
+        // layout. Until then, all reads in a new cluster go to the bootstrap node.
+        let is_first_start = self.started_empty && !self.has_been_ready;
+        if is_first_start && !self.peers_share_read_layout() {
             Err(NotReadyReason::AwaitingLayout)
         } else {
             Ok(())
@@ -74,12 +74,12 @@ impl Membership {
     /// or from a newer one.
     fn peers_share_read_layout(&self) -> bool {
         let read_version = self.history.read_version();
-        let mut serving = self.peers().filter(|peer| {
+        let mut serving_peers = self.peers().filter(|peer| {
             let is_serving = matches!(peer.status, MemberStatus::Up | MemberStatus::Leaving);
             is_serving && self.is_up(peer.node)
         });
         let node_count = self.read_layout().map_or(0, |layout| layout.nodes().len());
-        node_count > 1 && serving.all(|peer| peer.layout_read >= read_version)
+        node_count > 1 && serving_peers.all(|peer| peer.layout_read >= read_version)
     }
 
     /// Records whether this node has ever been ready for client traffic.

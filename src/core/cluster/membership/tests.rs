@@ -38,7 +38,7 @@ fn ten_staggered_joins_cause_one_layout_change() {
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     let version =
         |network: &TestCluster| network.node("a").layout().expect("in a cluster").version();
-    let before = version(&network);
+    let initial_version = version(&network);
     for name in &newcomers {
         network.add(name, &THREE_NODES);
         network.start(name);
@@ -49,7 +49,7 @@ fn ten_staggered_joins_cause_one_layout_change() {
     all_nodes.extend(THREE_NODES);
     let now_ms = network.now_ms();
     network.run_until_converged(&all_nodes, now_ms + 3_000).expect("the nodes converge");
-    assert_eq!(version(&network), before + 1);
+    assert_eq!(version(&network), initial_version + 1);
 }
 
 #[test]
@@ -59,16 +59,16 @@ fn same_version_layouts_resolve_to_greater_digest() {
         weight_milli: 1_000,
         zone: "z".into(),
     };
-    let initial = Layout::bootstrap(32, 3, candidate("a"));
-    let proposals = ["b", "c"].map(|name| initial.next(&[candidate("a"), candidate(name)]));
+    let initial_layout = Layout::bootstrap(32, 3, candidate("a"));
+    let proposals = ["b", "c"].map(|name| initial_layout.next(&[candidate("a"), candidate(name)]));
     let winning_digest = |order: [&Layout; 3]| {
         let mut membership = network::standalone_membership("a");
         order.into_iter().for_each(|layout| membership.add_layout(layout.clone()));
         membership.layout().expect("a layout was added").digest()
     };
-    let greater = proposals[0].digest().max(proposals[1].digest());
-    assert_eq!(winning_digest([&initial, &proposals[0], &proposals[1]]), greater);
-    assert_eq!(winning_digest([&proposals[1], &proposals[0], &initial]), greater);
+    let greater_digest = proposals[0].digest().max(proposals[1].digest());
+    assert_eq!(winning_digest([&initial_layout, &proposals[0], &proposals[1]]), greater_digest);
+    assert_eq!(winning_digest([&proposals[1], &proposals[0], &initial_layout]), greater_digest);
 }
 
 #[test]
@@ -210,10 +210,10 @@ fn node_id_collision_is_rejected() {
     let now_ms = network.now_ms();
     network.run_until(now_ms + 5_000);
     assert_eq!(network.node("double").cluster(), None);
-    let not_ready = network.node("double").is_ready(network.now_ms()).unwrap_err();
+    let not_ready_reason = network.node("double").is_ready(network.now_ms()).unwrap_err();
     assert!(
-        matches!(not_ready, NotReadyReason::Fault(MembershipFault::NodeIdCollision { .. })),
-        "{not_ready:?}"
+        matches!(not_ready_reason, NotReadyReason::Fault(MembershipFault::NodeIdCollision { .. })),
+        "{not_ready_reason:?}"
     );
     assert!(network.has_converged(&["a", "b"]));
     assert_eq!(&*network.node("a").member(NodeId::from_name("b")).expect("a member").name, "b");
@@ -251,7 +251,7 @@ fn a_restored_node_takes_a_higher_incarnation() {
         let now_ms = network.now_ms();
         network.run_until_converged(&THREE_NODES, now_ms + 3_000).expect("the nodes converge");
     }
-    let before = network.node("b").me().incarnation;
+    let incarnation_before_restore = network.node("b").me().incarnation;
     assert_eq!(network.incarnation_renewals("b"), 0);
     network.stop("b");
     network.restore("b", backup);
@@ -259,7 +259,7 @@ fn a_restored_node_takes_a_higher_incarnation() {
     let now_ms = network.now_ms();
     network.run_until(now_ms + 3_000);
     assert!(network.has_converged(&THREE_NODES));
-    assert!(network.node("b").me().incarnation > before);
+    assert!(network.node("b").me().incarnation > incarnation_before_restore);
     assert_eq!(network.incarnation_renewals("b"), 1);
 }
 
@@ -311,7 +311,8 @@ fn concurrent_layout_proposals_converge() {
     assert_ne!(layout_id(&network, "a"), layout_id(&network, "d"));
     network.heal();
     let now_ms = network.now_ms();
-    // The winning proposal has only one side's new node; the next version has both.
+    // After healing, the winning layout includes only one side's new node; the following layout
+    // version includes both.
     network.run_until(now_ms + 10_000);
     assert!(network.has_converged(&names), "{}", network.describe());
     assert_eq!(network.node("a").layout().expect("in a cluster").nodes().len(), 6);
@@ -338,6 +339,6 @@ fn membership_record_of_another_node_is_rejected() {
     let disk = network.disk("a");
     network.restore("b", disk);
     network.start("b");
-    let not_ready = network.node("b").is_ready(1_000);
-    assert_eq!(not_ready, Err(NotReadyReason::Fault(MembershipFault::ForeignDataDir)));
+    let not_ready_reason = network.node("b").is_ready(1_000);
+    assert_eq!(not_ready_reason, Err(NotReadyReason::Fault(MembershipFault::ForeignDataDir)));
 }

@@ -17,7 +17,8 @@ use super::{
 use crate::effect::{MerkleLeaf, StoreRequest};
 use crate::trees::MerkleTrees;
 
-/// A replica pulls the entire partition if the peer has more than this many times as many items.
+/// A replica pulls the entire partition if the peer's item count exceeds the local count by more
+/// than this factor.
 const FULL_PULL_RATIO: u64 = 2;
 /// Below this many items, descending the Merkle tree costs no more than a full pull.
 const FULL_PULL_MIN_ITEMS: u64 = 64;
@@ -88,24 +89,26 @@ pub struct AntiEntropySession {
     stage: SessionStage,
     /// Buckets that differ and have not been compared yet.
     buckets: VecDeque<u32>,
-    /// Halved whenever the buckets hold too many items for one message.
+    /// Number of Merkle buckets to compare per message. Halved whenever the buckets hold too many
+    /// items for one message.
     buckets_per_batch: usize,
     /// Whether a size limit caused some differences to be skipped.
-    truncated: bool,
+    skipped_differences: bool,
     started_ms: u64,
     /// When the pending request times out, or the rate limit pause ends.
     deadline_ms: u64,
     /// Number of rows received from the peer.
     pub rows_received: u64,
     pub rows_sent: u64,
-    pub bytes: u64,
+    pub bytes_transferred: u64,
     bytes_since_pause: u64,
 }
 
 impl AntiEntropySession {
     /// Creates a session with a peer whose tree differs and has `peer_items` items.
     pub fn new(target: SyncTarget, trees: &MerkleTrees, peer_items: u64, now_ms: u64) -> Self {
-        let local_items = trees.root(target.partition, target.class).map_or(0, |(_, items)| items);
+        let local_items =
+            trees.root(target.partition, target.replication_factor).map_or(0, |(_, items)| items);
         let needs_full_pull =
             peer_items > FULL_PULL_MIN_ITEMS && local_items < peer_items / FULL_PULL_RATIO;
         let next = if needs_full_pull { NextStep::Pull { after: None } } else { NextStep::Descend };
@@ -115,12 +118,12 @@ impl AntiEntropySession {
             stage: SessionStage::Ready(next),
             buckets: VecDeque::new(),
             buckets_per_batch: MAX_BUCKETS_PER_MESSAGE,
-            truncated: false,
+            skipped_differences: false,
             started_ms: now_ms,
             deadline_ms: now_ms,
             rows_received: 0,
             rows_sent: 0,
-            bytes: 0,
+            bytes_transferred: 0,
             bytes_since_pause: 0,
         }
     }
@@ -169,7 +172,7 @@ impl AntiEntropySession {
                 self.stage = SessionStage::PullingRows;
                 SessionAction::SendRequest(AntiEntropyRequest::PullRows {
                     partition: self.target.partition,
-                    class: self.target.class,
+                    class: self.target.replication_factor,
                     after,
                 })
             }
@@ -190,20 +193,26 @@ impl AntiEntropySession {
     fn descend(&mut self, level: u32, mut nodes: Vec<u32>, trees: &MerkleTrees) -> SessionAction {
         if nodes.len() > MAX_BRANCHES_PER_MESSAGE {
             nodes.truncate(MAX_BRANCHES_PER_MESSAGE);
-            self.truncated = true;
+            self.skipped_differences = true;
         }
         let mut branches = Vec::with_capacity(nodes.len());
         for index in nodes {
-            match trees.children(self.target.partition, self.target.class, level, index) {
+            match trees.children(
+                self.target.partition,
+                self.target.replication_factor,
+                level,
+                index,
+            ) {
                 Some(children) => branches.push((index, children)),
-                // The local Merkle trees are being rebuilt. A later session will retry.
+                // Fail the session: the local Merkle trees are being rebuilt. A later session will
+                // retry.
                 None => return self.fail(),
             }
         }
         self.stage = SessionStage::ComparingBranches { level };
         SessionAction::SendRequest(AntiEntropyRequest::CompareBranches {
             partition: self.target.partition,
-            class: self.target.class,
+            class: self.target.replication_factor,
             level,
             nodes: branches,
         })
@@ -213,7 +222,7 @@ impl AntiEntropySession {
         let count = self.buckets_per_batch.min(self.buckets.len());
         if count == 0 {
             self.stage = SessionStage::Finished;
-            return SessionAction::End { complete: !self.truncated };
+            return SessionAction::End { complete: !self.skipped_differences };
         }
         let buckets: Vec<u32> = self.buckets.drain(..count).collect();
         let request = StoreRequest::ReadBucketLeaves {
@@ -248,7 +257,7 @@ impl AntiEntropySession {
                 return Some(self.compare_next_buckets());
             }
             // A single bucket exceeds the limit. Skip the excess, and mark the session incomplete.
-            self.truncated = true;
+            self.skipped_differences = true;
         }
         let leaves: Vec<(ItemKey, StateHash)> =
             leaves.into_iter().filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash))).collect();
@@ -256,7 +265,7 @@ impl AntiEntropySession {
         self.stage = SessionStage::ComparingLeaves { leaves: leaves.clone() };
         Some(SessionAction::SendRequest(AntiEntropyRequest::CompareLeaves {
             partition: self.target.partition,
-            class: self.target.class,
+            class: self.target.replication_factor,
             width: self.width,
             buckets,
             leaves,
@@ -274,17 +283,17 @@ impl AntiEntropySession {
         let action = match (stage, response) {
             (
                 SessionStage::ComparingBranches { level },
-                AntiEntropyResponse::DifferingBranches(differing),
+                AntiEntropyResponse::DifferingBranches(differing_indexes),
             ) => {
                 self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
                 if level + 1 < trees.depth() {
-                    if differing.is_empty() {
+                    if differing_indexes.is_empty() {
                         self.compare_next_buckets()
                     } else {
-                        self.descend(level + 1, differing, trees)
+                        self.descend(level + 1, differing_indexes, trees)
                     }
                 } else {
-                    self.buckets.extend(differing);
+                    self.buckets.extend(differing_indexes);
                     self.compare_next_buckets()
                 }
             }
@@ -292,20 +301,20 @@ impl AntiEntropySession {
                 SessionStage::ComparingLeaves { leaves },
                 AntiEntropyResponse::LeafDiff { needed_indexes, rows, has_more, .. },
             ) => {
-                self.truncated |= has_more;
+                self.skipped_differences |= has_more;
                 let keys_to_push = needed_indexes
                     .into_iter()
                     .filter_map(|index| leaves.get(index as usize))
                     .map(|(key, _)| key.clone())
                     .collect();
-                self.apply(rows, keys_to_push, NextStep::Compare, trees, now_ms)
+                self.store_received_rows(rows, keys_to_push, NextStep::Compare, trees, now_ms)
             }
             (SessionStage::PullingRows, AntiEntropyResponse::PulledRows { rows, next }) => {
                 let next = match next {
                     Some(after) => NextStep::Pull { after: Some(after) },
                     None => NextStep::Descend,
                 };
-                self.apply(rows, Vec::new(), next, trees, now_ms)
+                self.store_received_rows(rows, Vec::new(), next, trees, now_ms)
             }
             (SessionStage::PushingRows { keys_to_push }, AntiEntropyResponse::PushAck) => {
                 self.push_remaining(keys_to_push, trees, now_ms)
@@ -319,7 +328,7 @@ impl AntiEntropySession {
         Some(action)
     }
 
-    fn apply(
+    fn store_received_rows(
         &mut self,
         rows: Vec<(ItemKey, SiblingSet)>,
         keys_to_push: Vec<ItemKey>,
@@ -339,7 +348,7 @@ impl AntiEntropySession {
 
     fn record_transfer(&mut self, rows: &[(ItemKey, SiblingSet)]) {
         let bytes = estimate_rows_bytes(rows);
-        self.bytes += bytes;
+        self.bytes_transferred += bytes;
         self.bytes_since_pause += bytes;
     }
 
@@ -398,9 +407,10 @@ impl AntiEntropySession {
         };
         let mut keys_to_push = std::mem::take(keys_to_push);
         match rows.last() {
-            // The store returns rows in request order.
-            Some((last, _)) if !done => {
-                let last_index = keys_to_push.iter().position(|key| key == last);
+            // Drop the pending keys up to the last row read: the store returns rows in request
+            // order.
+            Some((last_key, _)) if !done => {
+                let last_index = keys_to_push.iter().position(|key| key == last_key);
                 keys_to_push.drain(..last_index.map_or(keys_to_push.len(), |index| index + 1));
             }
             _ => keys_to_push.clear(),

@@ -42,14 +42,14 @@ impl TestReplica {
 
     fn merge_row(&mut self, key: &ItemKey, set: &SiblingSet) {
         let row = self.rows.entry(key.clone()).or_default();
-        let before = (!row.is_empty()).then(|| row.hash());
+        let old_hash = (!row.is_empty()).then(|| row.hash());
         row.sync(set);
         let change = LeafChange {
             partition: PARTITION,
             key: key.clone(),
-            before,
-            after: Some(row.hash()),
-            repaired: false,
+            old_hash,
+            new_hash: Some(row.hash()),
+            replaced_corrupt_row: false,
             log_entry: None,
         };
         self.trees.on_change(&change, REPLICATION_FACTOR);
@@ -95,8 +95,11 @@ impl TestReplica {
     ) -> AntiEntropyResponse {
         match request {
             AntiEntropyRequest::CompareBranches { partition, class, level, nodes } => {
-                let differing = differing_children(&self.trees, partition, class, level, &nodes);
-                AntiEntropyResponse::DifferingBranches(differing.expect("the trees are built"))
+                let differing_branches =
+                    differing_children(&self.trees, partition, class, level, &nodes);
+                AntiEntropyResponse::DifferingBranches(
+                    differing_branches.expect("the trees are built"),
+                )
             }
             AntiEntropyRequest::CompareLeaves { buckets, leaves, .. } => {
                 let (local_leaves, done) = self.leaves(&buckets, MAX_LEAVES_PER_MESSAGE);
@@ -133,26 +136,31 @@ impl TestReplica {
 
 /// The result and cost of an anti-entropy session.
 struct SessionOutcome {
-    complete: bool,
+    is_complete: bool,
     bytes: usize,
     round_trips: u32,
     throttled_ms: u64,
 }
 
 /// Runs one session to completion, with stores that return `max_rows` rows per read.
-fn run_session(a: &mut TestReplica, b: &mut TestReplica, max_rows: usize) -> SessionOutcome {
+fn run_session(
+    initiator: &mut TestReplica,
+    responder: &mut TestReplica,
+    max_rows: usize,
+) -> SessionOutcome {
     let (_, peer_item_count) =
-        b.trees.root(PARTITION, REPLICATION_FACTOR).expect("the tree is built");
+        responder.trees.root(PARTITION, REPLICATION_FACTOR).expect("the tree is built");
     let mut now_ms = 1_000;
     let peer = NodeId(2);
     let mut session = AntiEntropySession::new(
         SyncTarget::new(peer, PARTITION, REPLICATION_FACTOR),
-        &a.trees,
+        &initiator.trees,
         peer_item_count,
         now_ms,
     );
-    let mut action = session.on_tick(&a.trees, now_ms);
-    let mut outcome = SessionOutcome { complete: false, bytes: 0, round_trips: 0, throttled_ms: 0 };
+    let mut action = session.on_tick(&initiator.trees, now_ms);
+    let mut outcome =
+        SessionOutcome { is_complete: false, bytes: 0, round_trips: 0, throttled_ms: 0 };
     loop {
         action = match action.expect("a session always has something to do") {
             SessionAction::SendRequest(request) => {
@@ -161,7 +169,7 @@ fn run_session(a: &mut TestReplica, b: &mut TestReplica, max_rows: usize) -> Ses
                     id,
                     request: PeerRequest::AntiEntropy(request.clone()).into(),
                 };
-                let response = b.handle_request(request, max_rows);
+                let response = responder.handle_request(request, max_rows);
                 let reply = Message::PeerResponse {
                     id,
                     response: rpc::PeerResponse::AntiEntropy(Ok(response.clone())),
@@ -169,36 +177,36 @@ fn run_session(a: &mut TestReplica, b: &mut TestReplica, max_rows: usize) -> Ses
                 outcome.bytes += frame_bytes(&message) + frame_bytes(&reply);
                 outcome.round_trips += 1;
                 assert!(outcome.round_trips < 10_000, "the session does not end");
-                session.on_response(response, &a.trees, now_ms)
+                session.on_response(response, &initiator.trees, now_ms)
             }
             SessionAction::Store(StoreRequest::ReadBucketLeaves { buckets, limit, .. }) => {
-                let (leaves, done) = a.leaves(&buckets, limit);
+                let (leaves, done) = initiator.leaves(&buckets, limit);
                 session.on_leaves(leaves, done, now_ms)
             }
             SessionAction::Store(StoreRequest::ReadMany { keys, .. }) => {
-                let (rows, done) = a.read(keys.iter(), max_rows);
-                session.on_rows(rows, done, &a.trees, now_ms)
+                let (rows, done) = initiator.read(keys.iter(), max_rows);
+                session.on_rows(rows, done, &initiator.trees, now_ms)
             }
             SessionAction::Store(other) => panic!("unexpected store request {other:?}"),
             SessionAction::Apply(rows) => {
                 for (key, set) in &rows {
-                    a.merge_row(key, set);
+                    initiator.merge_row(key, set);
                 }
-                session.on_stored(&a.trees, now_ms)
+                session.on_stored(&initiator.trees, now_ms)
             }
             SessionAction::Throttle => {
                 now_ms += 1;
                 outcome.throttled_ms += 1;
-                let mut next = session.on_tick(&a.trees, now_ms);
-                while next.is_none() {
+                let mut next_action = session.on_tick(&initiator.trees, now_ms);
+                while next_action.is_none() {
                     now_ms += 1;
                     outcome.throttled_ms += 1;
-                    next = session.on_tick(&a.trees, now_ms);
+                    next_action = session.on_tick(&initiator.trees, now_ms);
                 }
-                next
+                next_action
             }
-            SessionAction::End { complete } => {
-                outcome.complete = complete;
+            SessionAction::End { complete: is_complete } => {
+                outcome.is_complete = is_complete;
                 return outcome;
             }
         };
@@ -234,7 +242,7 @@ fn single_difference_costs_few_kilobytes_at_any_item_count() {
         }
         b.merge_row(&key(17), &sibling_set(2, 1, 900));
         let outcome = run_session(&mut a, &mut b, 512);
-        assert!(outcome.complete);
+        assert!(outcome.is_complete);
         assert_eq!(a.rows, b.rows);
         assert_eq!(
             a.trees.root(PARTITION, REPLICATION_FACTOR),
@@ -255,7 +263,7 @@ fn empty_replica_pulls_all_rows_with_throttling() {
         b.merge_row(&key(number), &sibling_set(1, u64::from(number) + 1, 9_000));
     }
     let outcome = run_session(&mut a, &mut b, 100);
-    assert!(outcome.complete);
+    assert!(outcome.is_complete);
     assert_eq!(a.rows, b.rows);
     assert!(
         outcome.round_trips <= 32,
@@ -308,7 +316,7 @@ proptest! {
             let outcome = run_session(&mut a, &mut b, max_rows);
             sessions += 1;
             prop_assert!(sessions < 200, "sessions make no progress");
-            if outcome.complete {
+            if outcome.is_complete {
                 break;
             }
         }

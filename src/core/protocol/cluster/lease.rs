@@ -12,7 +12,8 @@ pub(crate) struct HeartbeatLeaseRenewer {
     lease: Option<HeartbeatLease>,
     /// The incarnation and heartbeat at which the lease was last checked.
     last_checked: (u64, u64),
-    /// Whether the final lease before shutdown has been requested.
+    /// Whether this node has already submitted its last heartbeat lease to the store before
+    /// shutting down.
     has_final_lease: bool,
 }
 
@@ -22,24 +23,24 @@ impl HeartbeatLeaseRenewer {
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let membership = &io.cluster.membership;
         let me = membership.me();
-        let current = HeartbeatLease {
+        let current_lease = HeartbeatLease {
             incarnation: me.incarnation,
             heartbeat: me.heartbeat,
             alive_us: io.now.wall_us,
         };
-        let version = (current.incarnation, current.heartbeat);
-        if self.has_final_lease || version == self.last_checked && !io.draining {
+        let heartbeat_version = (current_lease.incarnation, current_lease.heartbeat);
+        if self.has_final_lease || heartbeat_version == self.last_checked && !io.draining {
             return;
         }
-        self.last_checked = version;
+        self.last_checked = heartbeat_version;
         self.has_final_lease = io.draining;
-        let next = if io.draining {
-            Some(HeartbeatLease::for_shutdown(current))
+        let next_lease = if io.draining {
+            Some(HeartbeatLease::for_shutdown(current_lease))
         } else {
-            HeartbeatLease::renew_if_due(self.lease, membership.gossip_interval_ms(), current)
+            HeartbeatLease::renew_if_due(self.lease, membership.gossip_interval_ms(), current_lease)
         };
-        if let Some(lease) = next {
-            self.lease = next;
+        if let Some(lease) = next_lease {
+            self.lease = next_lease;
             let request =
                 StoreRequest::PutMeta { name: LEASE_RECORD, bytes: lease.to_bytes().into() };
             io.store(Job::Lease, request);

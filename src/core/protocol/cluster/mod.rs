@@ -26,9 +26,13 @@ use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 /// The cluster's tables, by name.
 pub type Tables = BTreeMap<Arc<str>, Arc<Table>>;
 
-/// Returns a partition's primaries for tables with the replication factor `class`.
-pub(super) fn primaries(ring: &Ring, partition: Partition, class: ReplicationFactor) -> &[NodeId] {
-    ring.primaries(partition, class as usize)
+/// Returns a partition's primaries for tables with the given replication factor.
+pub(super) fn primaries(
+    ring: &Ring,
+    partition: Partition,
+    replication_factor: ReplicationFactor,
+) -> &[NodeId] {
+    ring.primaries(partition, replication_factor as usize)
 }
 
 /// The first format version in which nodes pass operation ids to modules for deduplication.
@@ -39,7 +43,8 @@ const OPERATION_IDS_MIN_VERSION: u32 = 5;
 pub(super) enum ReplicationChange {
     /// No table's replication factor changed.
     Unchanged,
-    /// Tables were added. Any of their rows that arrived earlier were hashed under `NO_CLASS`.
+    /// Tables were added. Rows of these tables that arrived earlier are in the Merkle trees for
+    /// `UNKNOWN_REPLICATION_FACTOR`.
     TablesAdded,
     /// A table was dropped, or its replication factor changed.
     TablesAltered,
@@ -57,7 +62,7 @@ pub enum ReadinessError {
 /// This node's view of cluster membership, rings and tables.
 pub(super) struct ClusterView {
     pub membership: Membership,
-    /// The ring that reads use. Its primaries are known to have all their data.
+    /// The ring that reads use, in which every primary has finished receiving its partitions.
     read_ring: Option<Arc<Ring>>,
     /// The rings that writes must reach, newest layout first; at most `MAX_LAYOUTS`.
     write_rings: Vec<Arc<Ring>>,
@@ -65,8 +70,9 @@ pub(super) struct ClusterView {
     tables_by_id: BTreeMap<TableId, Arc<Table>>,
     dropped_tables: BTreeSet<TableId>,
     /// The distinct replication factors of eventual tables.
-    replication_classes: BTreeSet<ReplicationFactor>,
-    /// During a rebuild, the partitions that still miss data; `None` until they are known.
+    replication_factors: BTreeSet<ReplicationFactor>,
+    /// The partitions that are still missing data while this node rebuilds its replicas; `None`
+    /// until that set has been computed.
     incomplete_partitions: Option<BTreeSet<Partition>>,
     /// Modules that deduplicate retried operations themselves.
     deduplicating_modules: BTreeSet<Digest>,
@@ -82,7 +88,7 @@ impl ClusterView {
             tables: Arc::default(),
             tables_by_id: BTreeMap::new(),
             dropped_tables: BTreeSet::new(),
-            replication_classes: BTreeSet::new(),
+            replication_factors: BTreeSet::new(),
             incomplete_partitions: None,
             deduplicating_modules: BTreeSet::new(),
         };
@@ -96,7 +102,8 @@ impl ClusterView {
         self.write_rings.first()
     }
 
-    /// Returns false if the layout is known and has no such partition. Ring lookups panic for those.
+    /// Returns false if the partition index is out of range for the current layout, since a ring
+    /// lookup would panic. Returns true while no layout is known.
     pub fn has_partition(&self, partition: Partition) -> bool {
         self.ring().is_none_or(|ring| partition.0 < ring.layout().partitions())
     }
@@ -163,13 +170,15 @@ impl ClusterView {
     }
 
     /// Returns the distinct replication factors of eventual tables.
-    pub fn replication_classes(&self) -> &BTreeSet<ReplicationFactor> {
-        &self.replication_classes
+    pub fn replication_factors(&self) -> &BTreeSet<ReplicationFactor> {
+        &self.replication_factors
     }
 
-    /// Returns the table's replication factor, or `NO_CLASS` if the table is unknown.
-    pub fn replication_class_of(&self, table: TableId) -> ReplicationFactor {
-        self.table(table).map_or(UNKNOWN_REPLICATION_FACTOR, |table| replication_class(table))
+    /// Returns the table's replication factor, or `UNKNOWN_REPLICATION_FACTOR` if the table is
+    /// unknown.
+    pub fn replication_factor_of(&self, table: TableId) -> ReplicationFactor {
+        self.table(table)
+            .map_or(UNKNOWN_REPLICATION_FACTOR, |table| table_replication_factor(table))
     }
 
     /// Returns whether the local failure detector considers the peer up.
@@ -182,12 +191,17 @@ impl ClusterView {
         self.membership.is_unresponsive(node, now_ms)
     }
 
-    /// Returns whether this node is not a primary of the partition in any active layout, for the
-    /// replication factor `class`.
-    pub fn is_misplaced(&self, partition: Partition, class: ReplicationFactor) -> bool {
+    /// Returns whether the partition's rows belong only on other nodes: with the given replication
+    /// factor, no active layout makes this node a primary.
+    pub fn is_misplaced(
+        &self,
+        partition: Partition,
+        replication_factor: ReplicationFactor,
+    ) -> bool {
         let me = self.membership.me().node;
-        let is_primary = |ring: &Arc<Ring>| primaries(ring, partition, class).contains(&me);
-        class != UNKNOWN_REPLICATION_FACTOR && !self.write_rings.iter().any(is_primary)
+        let is_primary =
+            |ring: &Arc<Ring>| primaries(ring, partition, replication_factor).contains(&me);
+        replication_factor != UNKNOWN_REPLICATION_FACTOR && !self.write_rings.iter().any(is_primary)
     }
 
     /// Returns whether the local replica of the partition may count towards read quorums. False
@@ -202,8 +216,10 @@ impl ClusterView {
         }
         let me = self.membership.me().node;
         let is_primary = |ring: &Arc<Ring>| {
-            let mut replication_classes = self.replication_classes.iter();
-            replication_classes.any(|&class| primaries(ring, partition, class).contains(&me))
+            let mut replication_factors = self.replication_factors.iter();
+            replication_factors.any(|&replication_factor| {
+                primaries(ring, partition, replication_factor).contains(&me)
+            })
         };
         let is_rebuilt = |incomplete_partitions: &BTreeSet<Partition>| {
             !incomplete_partitions.contains(&partition)
@@ -248,19 +264,20 @@ impl ClusterView {
         let tables = self.membership.catalog().resolve();
         let tables_by_id: BTreeMap<TableId, Arc<Table>> =
             tables.values().map(|table| (table.id, table.clone())).collect();
-        let keeps_class = |(id, before): (&TableId, &Arc<Table>)| {
-            tables_by_id
-                .get(id)
-                .is_some_and(|current| replication_class(current) == replication_class(before))
+        let keeps_replication_factor = |(id, old_table): (&TableId, &Arc<Table>)| {
+            tables_by_id.get(id).is_some_and(|new_table| {
+                table_replication_factor(new_table) == table_replication_factor(old_table)
+            })
         };
-        let change = match self.tables_by_id.iter().all(keeps_class) {
+        let change = match self.tables_by_id.iter().all(keeps_replication_factor) {
             false => ReplicationChange::TablesAltered,
             true if tables_by_id.len() > self.tables_by_id.len() => ReplicationChange::TablesAdded,
             true => ReplicationChange::Unchanged,
         };
-        // Strict tables are replicated by Raft and take no part in anti-entropy.
-        let eventual = tables_by_id.values().filter(|table| !table.definition.is_strict());
-        self.replication_classes = eventual.map(|table| replication_class(table)).collect();
+        // Skip strict tables: they are replicated by Raft and take no part in anti-entropy.
+        let eventual_tables = tables_by_id.values().filter(|table| !table.definition.is_strict());
+        self.replication_factors =
+            eventual_tables.map(|table| table_replication_factor(table)).collect();
         self.tables_by_id = tables_by_id;
         self.dropped_tables = self.membership.catalog().dropped_table_ids().collect();
         self.tables = Arc::new(tables);
@@ -269,6 +286,6 @@ impl ClusterView {
 }
 
 /// Returns the table's replication factor N, which selects its Merkle trees.
-fn replication_class(table: &Table) -> ReplicationFactor {
+fn table_replication_factor(table: &Table) -> ReplicationFactor {
     table.definition.n.min(u32::from(ReplicationFactor::MAX)) as ReplicationFactor
 }

@@ -25,30 +25,31 @@ pub const MODULE_IDLE_TIMEOUT_MS: u64 = 600_000;
 /// The WASM modules that this node has loaded or is fetching.
 #[derive(Default)]
 pub(crate) struct ModuleTracker {
-    loaded: BTreeSet<Digest>,
+    loaded_digests: BTreeSet<Digest>,
     /// When each missing module was last requested.
     requested_at_ms: BTreeMap<Digest, u64>,
     /// Fetched modules that are being written to disk.
     pending_writes: BTreeSet<Digest>,
-    /// When each unused module became unused.
+    /// For each loaded but unreferenced WASM module, the monotonic time at which the module became
+    /// unreferenced.
     idle_since_ms: BTreeMap<Digest, u64>,
 }
 
 impl ModuleTracker {
     /// Returns whether the module is ready to run on this node.
     pub fn is_loaded(&self, digest: Digest) -> bool {
-        self.loaded.contains(&digest)
+        self.loaded_digests.contains(&digest)
     }
 
     /// Returns whether all of these modules are ready to run on this node.
     pub fn are_all_loaded(&self, digests: &[Digest]) -> bool {
-        digests.iter().all(|digest| self.loaded.contains(digest))
+        digests.iter().all(|digest| self.loaded_digests.contains(digest))
     }
 
     /// Marks modules as ready to run.
     pub fn on_loaded(&mut self, digests: Vec<Digest>) {
         self.pending_writes.retain(|digest| !digests.contains(digest));
-        self.loaded.extend(digests);
+        self.loaded_digests.extend(digests);
     }
 
     /// Handles a failure to write a fetched module to disk, so that it is fetched again.
@@ -71,20 +72,20 @@ impl ModuleTracker {
     pub fn fetch_missing(
         &mut self,
         io: &mut Io<'_>,
-        offered: impl Iterator<Item = (NodeId, Digest)>,
+        offered_modules: impl Iterator<Item = (NodeId, Digest)>,
     ) {
         let now_ms = io.now.monotonic_ms;
         let cluster = io.cluster;
-        let offered: BTreeMap<Digest, NodeId> =
-            offered.map(|(from, digest)| (digest, from)).collect();
+        let offered_modules: BTreeMap<Digest, NodeId> =
+            offered_modules.map(|(from, digest)| (digest, from)).collect();
         let catalog_digests = cluster.membership.catalog().digests();
-        let missing: BTreeSet<Digest> = catalog_digests
+        let missing_digests: BTreeSet<Digest> = catalog_digests
             .into_iter()
-            .chain(offered.keys().copied())
-            .filter(|digest| !self.loaded.contains(digest))
+            .chain(offered_modules.keys().copied())
+            .filter(|digest| !self.loaded_digests.contains(digest))
             .collect();
-        self.requested_at_ms.retain(|digest, _| missing.contains(digest));
-        self.pending_writes.retain(|digest| missing.contains(digest));
+        self.requested_at_ms.retain(|digest, _| missing_digests.contains(digest));
+        self.pending_writes.retain(|digest| missing_digests.contains(digest));
         let peers: Vec<NodeId> = cluster
             .membership
             .members()
@@ -94,7 +95,7 @@ impl ModuleTracker {
         if peers.is_empty() {
             return;
         }
-        for digest in missing {
+        for digest in missing_digests {
             let requested_at_ms = self.requested_at_ms.get(&digest);
             let is_due = requested_at_ms
                 .is_none_or(|requested_at_ms| now_ms >= requested_at_ms + FETCH_RETRY_MS);
@@ -102,7 +103,7 @@ impl ModuleTracker {
                 continue;
             }
             self.requested_at_ms.insert(digest, now_ms);
-            let peer = match offered.get(&digest) {
+            let peer = match offered_modules.get(&digest) {
                 Some(proposer) if peers.contains(proposer) => *proposer,
                 _ => peers[((io.rng)() % peers.len() as u64) as usize],
             };
@@ -112,17 +113,17 @@ impl ModuleTracker {
 
     /// Evicts modules that have been idle too long. `needed` lists the modules of pending catalog
     /// changes.
-    pub fn evict_idle(&mut self, io: &mut Io<'_>, needed: impl Iterator<Item = Digest>) {
+    pub fn evict_idle(&mut self, io: &mut Io<'_>, needed_digests: impl Iterator<Item = Digest>) {
         let now_ms = io.now.monotonic_ms;
-        let mut in_use: BTreeSet<Digest> = needed.collect();
+        let mut in_use: BTreeSet<Digest> = needed_digests.collect();
         in_use.extend(io.cluster.membership.catalog().digests());
-        let idle: Vec<Digest> = self.loaded.difference(&in_use).copied().collect();
+        let idle_digests: Vec<Digest> = self.loaded_digests.difference(&in_use).copied().collect();
         let since_ms = &mut self.idle_since_ms;
-        since_ms.retain(|digest, _| idle.contains(digest));
-        for digest in idle {
+        since_ms.retain(|digest, _| idle_digests.contains(digest));
+        for digest in idle_digests {
             if now_ms >= *since_ms.entry(digest).or_insert(now_ms) + MODULE_IDLE_TIMEOUT_MS {
                 since_ms.remove(&digest);
-                self.loaded.remove(&digest);
+                self.loaded_digests.remove(&digest);
                 io.effects.push(Effect::EvictModule { digest });
             }
         }

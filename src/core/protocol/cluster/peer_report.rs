@@ -1,5 +1,5 @@
-//! Builds the report that a node sends to a starting peer: its record of the peer's name, and
-//! whether the cluster could rebuild the data missing from the peer's data directory.
+//! Builds the report that a node sends to a starting peer. The report has the membership entry for
+//! the peer's name, and says whether other replicas could rebuild the peer's data.
 
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_cluster::membership::admission::PeerReport;
@@ -34,8 +34,8 @@ impl ClusterView {
         let is_healthy_source =
             |other: &NodeId| *other != node && self.membership.is_up_and_synced(*other);
         (0..ring.layout().partitions()).map(Partition).all(|partition| {
-            self.replication_classes.iter().all(|&class| {
-                let primaries = primaries(ring, partition, class);
+            self.replication_factors.iter().all(|&replication_factor| {
+                let primaries = primaries(ring, partition, replication_factor);
                 !primaries.contains(&node) || primaries.iter().any(is_healthy_source)
             })
         })

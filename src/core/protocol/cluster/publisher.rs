@@ -38,16 +38,16 @@ use crate::message::{Message, MessageId};
 /// Maximum number of concurrent catalog changes per node. They are rare, and each holds a
 /// definition in memory.
 pub const MAX_PENDING_CHANGES: usize = 64;
-/// Maximum number of peers' offers that wait for a module fetch. Further offers are dropped, and
-/// the peer retries.
+/// Maximum number of `OfferModules` messages from peers that wait for this node to fetch the WASM
+/// modules. Further offers are dropped, and the peer retries.
 pub const MAX_PENDING_OFFERS: usize = 64;
 /// Maximum number of catalog acknowledgements that wait for the disk. Further ones are dropped, and
 /// the peer retries.
 pub const MAX_PENDING_ACKS: usize = 256;
 /// Delay before resending a phase's message to members that have not acknowledged it.
 pub const RETRY_INTERVAL_MS: u64 = 500;
-/// Time after which an offer that is not retried is discarded, because its sender has timed out or
-/// failed.
+/// Time after which a peer's `OfferModules` message is discarded unless resent, on the assumption
+/// that the peer has timed out or failed.
 pub const OFFER_TTL_MS: u64 = 10 * RETRY_INTERVAL_MS;
 
 /// The reason why a catalog change failed.
@@ -80,7 +80,8 @@ enum PublishPhase {
         /// The catalog revision that must be durable locally.
         revision: u64,
         applied: ChangeOutcome,
-        /// How long to keep waiting for other live members once a majority has acknowledged.
+        /// The monotonic time until which to wait for the remaining live members once a majority
+        /// has acknowledged.
         straggler_deadline_ms: u64,
     },
 }
@@ -93,7 +94,7 @@ struct PendingCatalogChange {
     /// cannot create an eventual table of that name, since that needs a majority.
     has_reserved_name: bool,
     phase: PublishPhase,
-    /// The message id of the current phase.
+    /// The message id that acknowledgements of the change's current publish phase must carry.
     id: MessageId,
     acked_by: BTreeSet<NodeId>,
     deadline_ms: u64,
@@ -147,13 +148,13 @@ impl PublisherContext<'_> {
 /// Returns the name and liveness of each member that has not acknowledged the current phase.
 fn unconfirmed_members<'a>(
     ctx: &'a PublisherContext<'_>,
-    pending: &'a PendingCatalogChange,
+    pending_change: &'a PendingCatalogChange,
 ) -> impl Iterator<Item = (&'a Arc<str>, bool)> {
     let membership = &ctx.cluster.membership;
     let unconfirmed = membership.members().filter(|member| {
         member.status != MemberStatus::Removed
             && member.node != ctx.node_state.me
-            && !pending.acked_by.contains(&member.node)
+            && !pending_change.acked_by.contains(&member.node)
     });
     unconfirmed.map(|member| (&member.name, membership.is_up(member.node)))
 }
@@ -185,7 +186,7 @@ impl CatalogPublisher {
     /// Returns the modules that local and remote pending changes need.
     pub fn needed_modules(&self) -> impl Iterator<Item = Digest> {
         let local = self.pending_changes.values();
-        let local = local.filter_map(|pending| match &pending.phase {
+        let local = local.filter_map(|pending_change| match &pending_change.phase {
             PublishPhase::DistributeModules { digests } => Some(digests),
             PublishPhase::ReplicateCatalog { .. } => None,
         });
@@ -216,7 +217,7 @@ impl CatalogPublisher {
             Ok(digests) => digests,
             Err(error) => return ctx.respond(request, Err(error.into())),
         };
-        let pending = PendingCatalogChange {
+        let pending_change = PendingCatalogChange {
             has_reserved_name: matches!(&change, CatalogChange::SetTable { name, definition, .. }
                 if definition.is_strict() && membership.catalog().table(name).is_none()),
             change,
@@ -226,18 +227,18 @@ impl CatalogPublisher {
             deadline_ms: now_ms + timeout_ms.max(1),
             retry_at_ms: now_ms + RETRY_INTERVAL_MS,
         };
-        self.pending_changes.insert(request, pending);
+        self.pending_changes.insert(request, pending_change);
         self.broadcast_phase(ctx, request);
         self.advance(ctx, request);
     }
 
     /// Sends the current phase's message to every member that has not acknowledged it.
     fn broadcast_phase(&self, ctx: &mut PublisherContext<'_>, request: RequestId) {
-        let Some(pending) = self.pending_changes.get(&request) else {
+        let Some(pending_change) = self.pending_changes.get(&request) else {
             return;
         };
-        let id = pending.id;
-        let message = match &pending.phase {
+        let id = pending_change.id;
+        let message = match &pending_change.phase {
             PublishPhase::DistributeModules { digests } => {
                 Message::OfferModules { id, digests: digests.clone() }
             }
@@ -250,7 +251,7 @@ impl CatalogPublisher {
         let recipients: Vec<NodeId> = members
             .filter(|member| member.status != MemberStatus::Removed && member.node != me)
             .map(|member| member.node)
-            .filter(|node| !pending.acked_by.contains(node))
+            .filter(|node| !pending_change.acked_by.contains(node))
             .collect();
         for node in recipients {
             ctx.send(node, message.clone());
@@ -262,46 +263,47 @@ impl CatalogPublisher {
     fn quorum_progress(
         &self,
         ctx: &PublisherContext<'_>,
-        pending: &PendingCatalogChange,
+        pending_change: &PendingCatalogChange,
     ) -> (u32, u32) {
-        let done_locally = match &pending.phase {
+        let done_locally = match &pending_change.phase {
             PublishPhase::DistributeModules { digests } => ctx.modules.are_all_loaded(digests),
             PublishPhase::ReplicateCatalog { revision, .. } => self.durable_revision >= *revision,
         };
         let layout = ctx.cluster.membership.layout();
         let nodes = layout.map_or(&[][..], |layout| layout.nodes());
         let has_acked = |node: &&NodeId| {
-            pending.acked_by.contains(node) || **node == ctx.node_state.me && done_locally
+            pending_change.acked_by.contains(node) || **node == ctx.node_state.me && done_locally
         };
-        let skips_majority =
-            is_planted(PlantedBug::PublishedWithoutQuorum) || !pending.change.needs_majority();
-        let needed = match skips_majority {
+        let skips_majority = is_planted(PlantedBug::PublishedWithoutQuorum)
+            || !pending_change.change.needs_majority();
+        let required_acks = match skips_majority {
             true => 1,
-            false if pending.has_reserved_name => nodes.len().div_ceil(2),
+            false if pending_change.has_reserved_name => nodes.len().div_ceil(2),
             false => nodes.len() / 2 + 1,
         };
-        (nodes.iter().filter(has_acked).count() as u32, needed as u32)
+        (nodes.iter().filter(has_acked).count() as u32, required_acks as u32)
     }
 
     /// Starts the next phase or responds to the operator, if a quorum has acknowledged.
     fn advance(&mut self, ctx: &mut PublisherContext<'_>, request: RequestId) {
-        let Some(pending) = self.pending_changes.get(&request) else {
+        let Some(pending_change) = self.pending_changes.get(&request) else {
             return;
         };
-        let (acks, needed) = self.quorum_progress(ctx, pending);
-        if acks < needed {
+        let (acks, required_acks) = self.quorum_progress(ctx, pending_change);
+        if acks < required_acks {
             return;
         }
-        match &pending.phase {
+        match &pending_change.phase {
             PublishPhase::DistributeModules { .. } => self.apply_change(ctx, request),
             PublishPhase::ReplicateCatalog { applied, straggler_deadline_ms, .. } => {
                 let waits_for_stragglers = ctx.now_ms() < *straggler_deadline_ms;
-                if waits_for_stragglers && unconfirmed_members(ctx, pending).any(|(_, is_up)| is_up)
+                if waits_for_stragglers
+                    && unconfirmed_members(ctx, pending_change).any(|(_, is_up)| is_up)
                 {
                     return;
                 }
                 let mut applied = applied.clone();
-                let names = unconfirmed_members(ctx, pending).map(|(name, _)| name.clone());
+                let names = unconfirmed_members(ctx, pending_change).map(|(name, _)| name.clone());
                 applied.unconfirmed_nodes = names.collect();
                 self.pending_changes.remove(&request);
                 ctx.respond(request, Ok(applied));
@@ -312,15 +314,16 @@ impl CatalogPublisher {
     /// Applies the change to the local catalog and starts phase 2. Called once a majority has the
     /// modules.
     fn apply_change(&mut self, ctx: &mut PublisherContext<'_>, request: RequestId) {
-        let Some(mut pending) = self.pending_changes.remove(&request) else {
+        let Some(mut pending_change) = self.pending_changes.remove(&request) else {
             return;
         };
-        let PublishPhase::DistributeModules { digests: offered } = &pending.phase else {
+        let PublishPhase::DistributeModules { digests: offered_digests } = &pending_change.phase
+        else {
             unreachable!("a change is applied only once")
         };
-        let change = &pending.change;
+        let change = &pending_change.change;
         let membership = &mut ctx.cluster.membership;
-        let stamp = ChangeOrigin {
+        let origin = ChangeOrigin {
             at_us: ctx.node_state.now.wall_us,
             node_name: membership.me().name.clone(),
         };
@@ -328,31 +331,31 @@ impl CatalogPublisher {
         match needed.and_then(|()| membership.catalog().validate_change(change)) {
             Err(error) => return ctx.respond(request, Err(error.into())),
             // A concurrent catalog change altered the required modules, so repeat phase 1.
-            Ok(needed) if needed != *offered => {
-                pending.phase = PublishPhase::DistributeModules { digests: needed };
+            Ok(needed) if needed != *offered_digests => {
+                pending_change.phase = PublishPhase::DistributeModules { digests: needed };
             }
             Ok(_) => {
                 let (result, gossip) =
-                    membership.change_catalog(|catalog| catalog.apply(change, &stamp));
+                    membership.change_catalog(|catalog| catalog.apply(change, &origin));
                 let applied = match result {
                     Ok(applied) => applied,
                     Err(error) => return ctx.respond(request, Err(error.into())),
                 };
-                pending.phase = PublishPhase::ReplicateCatalog {
+                pending_change.phase = PublishPhase::ReplicateCatalog {
                     catalog_delta: Box::new(membership.catalog().delta_for(change)),
                     revision: membership.revision(),
                     applied,
                     straggler_deadline_ms: (ctx.node_state.now.monotonic_ms
                         + change.propagation_timeout_ms())
-                    .min(pending.deadline_ms),
+                    .min(pending_change.deadline_ms),
                 };
                 ctx.gossip.extend(gossip);
                 ctx.ensure_persisted(self.durable_revision);
             }
         }
-        pending.id = MessageId(ctx.node_state.next_id());
-        pending.acked_by.clear();
-        self.pending_changes.insert(request, pending);
+        pending_change.id = MessageId(ctx.node_state.next_id());
+        pending_change.acked_by.clear();
+        self.pending_changes.insert(request, pending_change);
         self.broadcast_phase(ctx, request);
         self.advance(ctx, request);
     }
@@ -371,7 +374,7 @@ impl CatalogPublisher {
         self.advance_all(ctx);
     }
 
-    /// Acknowledges the offers whose modules have all arrived.
+    /// Acknowledges each pending `OfferModules` message whose WASM modules have all been fetched.
     pub fn on_modules_loaded(&mut self, ctx: &mut PublisherContext<'_>) {
         self.offers.retain(|(from, id), offer| {
             let is_done = ctx.modules.are_all_loaded(&offer.digests);
@@ -428,23 +431,26 @@ impl CatalogPublisher {
         }
         if self.pending_acks.len() < MAX_PENDING_ACKS || self.pending_acks.contains_key(&(from, id))
         {
-            // On a retry, keep the original revision: later ones come from unrelated changes.
+            // If the peer resent its update, keep waiting for the original catalog revision: later
+            // revisions come from unrelated changes.
             self.pending_acks.entry((from, id)).or_insert(revision);
         }
         ctx.ensure_persisted(self.durable_revision);
     }
 
-    /// Records a peer's acknowledgement of the current phase.
+    /// Records a peer's acknowledgement of the current phase of a catalog change.
     pub fn on_ack(&mut self, ctx: &mut PublisherContext<'_>, from: NodeId, id: MessageId) {
         let mut pending_changes = self.pending_changes.iter_mut();
-        if let Some((&request, pending)) = pending_changes.find(|(_, candidate)| candidate.id == id)
+        if let Some((&request, pending_change)) =
+            pending_changes.find(|(_, candidate)| candidate.id == id)
         {
-            pending.acked_by.insert(from);
+            pending_change.acked_by.insert(from);
             self.advance(ctx, request);
         }
     }
 
-    /// Retries unacknowledged phases and fails changes that have timed out.
+    /// Resends the unacknowledged messages of pending catalog changes, and fails changes that have
+    /// timed out.
     pub fn tick(&mut self, ctx: &mut PublisherContext<'_>) {
         let now_ms = ctx.now_ms();
         self.offers.retain(|_, offer| now_ms < offer.expires_at_ms);
@@ -452,20 +458,21 @@ impl CatalogPublisher {
         for request in requests {
             // Recheck the quorum, since the layout may have changed.
             self.advance(ctx, request);
-            let Some(pending) = self.pending_changes.get_mut(&request) else {
+            let Some(pending_change) = self.pending_changes.get_mut(&request) else {
                 continue;
             };
-            let is_replicating = matches!(pending.phase, PublishPhase::ReplicateCatalog { .. });
-            if now_ms >= pending.deadline_ms {
-                let Some(pending) = self.pending_changes.remove(&request) else {
+            let is_replicating =
+                matches!(pending_change.phase, PublishPhase::ReplicateCatalog { .. });
+            if now_ms >= pending_change.deadline_ms {
+                let Some(pending_change) = self.pending_changes.remove(&request) else {
                     continue;
                 };
-                let (got, needed) = self.quorum_progress(ctx, &pending);
+                let (got, needed) = self.quorum_progress(ctx, &pending_change);
                 let error =
                     PublishError::QuorumUnmet { needed, got, may_be_applied: is_replicating };
                 ctx.respond(request, Err(error));
-            } else if now_ms >= pending.retry_at_ms {
-                pending.retry_at_ms = now_ms + RETRY_INTERVAL_MS;
+            } else if now_ms >= pending_change.retry_at_ms {
+                pending_change.retry_at_ms = now_ms + RETRY_INTERVAL_MS;
                 if is_replicating {
                     ctx.ensure_persisted(self.durable_revision);
                 }

@@ -14,7 +14,8 @@ use crate::editing::EditBase;
 /// A sibling as it is passed to a reconciler.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ModuleSibling {
-    /// The version's own dot or, for a merge result, the dot of its newest input.
+    /// The sibling's own dot (write id) or, for a merge result, the dot of the newest merged
+    /// sibling.
     pub dot: Dot,
     pub version: Version,
 }
@@ -40,8 +41,8 @@ pub struct ModuleRequest {
     /// Other versions of the module, in order of preference, to try on siblings that this version
     /// rejects.
     pub other_versions: Arc<[Digest]>,
-    /// Whether this module substitutes for the table's current one. A substitute CRDT module
-    /// accepts only states that it could have produced itself.
+    /// Whether the called module runs in place of the table's current module. A substitute CRDT
+    /// module accepts only states that it could have produced itself.
     pub is_substitute: bool,
 }
 
@@ -49,7 +50,8 @@ pub struct ModuleRequest {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
     pub body: Bytes,
-    /// The client's base version, if the operation is an edit.
+    /// Describes the document state that the client edited; `None` unless the operation is a
+    /// document edit.
     pub edit_base: Option<EditBase>,
     pub dot: Dot,
     pub written_at_us: u64,
@@ -73,8 +75,8 @@ pub enum ModuleResponse {
     Done { value: Option<Bytes>, view: Option<RenderedView> },
     /// The module declined to resolve the conflict.
     Unresolved,
-    /// The module rejected the operation. `is_always_invalid` means that it would do so in any
-    /// state.
+    /// The module rejected the operation. `is_always_invalid` means that the operation is invalid
+    /// whatever the item's state.
     BadOperation { reason: String, is_always_invalid: bool },
     /// This node does not have the module yet.
     Missing,

@@ -14,7 +14,7 @@ impl StoreReply {
                 let bytes = sets.map(|set| set.max_encoded_bytes() as u64).sum();
                 (batch.rows.len(), bytes)
             }
-            StoreReply::RowsDeleted(dropped) => (dropped.len(), 0),
+            StoreReply::RowsDeleted(deleted_leaves) => (deleted_leaves.len(), 0),
             StoreReply::Changes(Some(batch)) => {
                 let sets = batch.rows.iter().map(|row| row.set.max_encoded_bytes() as u64);
                 (batch.rows.len(), sets.sum())

@@ -8,8 +8,8 @@ use super::StoreRequest;
 use crate::replica::Mutation;
 
 impl StoreRequest {
-    /// Builds a request to read a row, or only its state hash. If `idempotency` is set, the store
-    /// also looks up that key.
+    /// Builds a request to read a row, or only the row's state hash. If `idempotency` is set, the
+    /// store also looks up that idempotency key.
     pub fn read(
         partition: Partition,
         key: ItemKey,

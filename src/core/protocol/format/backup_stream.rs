@@ -7,11 +7,11 @@
 //! └───────────────┴────────┴───────────────┴─────┴────────────────────────┘
 //! ```
 //!
-//! Records without a key have key length 0 and a postcard body.
+//! Records without an item key have key length 0 and a postcard body.
 //!
-//! Guarantees: keys have table id 0, so an item's encoding does not depend on its table. A complete
-//! stream ends with [`TestTransport`](BackupRecord::End), so truncation is detectable. Decoding
-//! never panics.
+//! Guarantees: item keys have table id 0, so an item's encoding does not depend on its table. A
+//! complete stream ends with [`BackupRecord::End`], so truncation is detectable. Decoding never
+//! panics.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +45,8 @@ pub enum BackupRecord {
 /// The hashes of the non-empty buckets in a partition's Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PartitionHashes {
-    /// The table being backed up. Its id affects which bucket each item is in.
+    /// The table being backed up. The table id is part of each item key, and so affects the item's
+    /// Merkle bucket.
     pub table: TableId,
     pub partition: u32,
     /// Total number of buckets.
@@ -60,13 +61,14 @@ impl PartitionHashes {
     /// Truncates a partition's bucket hashes and omits empty buckets.
     pub fn new(table: TableId, partition: u32, hashes: BucketHashes) -> Self {
         let width = u32::try_from(hashes.hashes.len()).unwrap_or(u32::MAX);
-        let non_empty = (0..).zip(&hashes.hashes).filter(|(_, hash)| hash.0 != 0);
-        let truncated = non_empty.map(|(bucket, hash)| (bucket, (hash.0 as u64).to_le_bytes()));
+        let non_empty_buckets = (0..).zip(&hashes.hashes).filter(|(_, hash)| hash.0 != 0);
+        let truncated_hashes =
+            non_empty_buckets.map(|(bucket, hash)| (bucket, (hash.0 as u64).to_le_bytes()));
         PartitionHashes {
             table,
             partition,
             width,
-            hashes: truncated.collect(),
+            hashes: truncated_hashes.collect(),
             divergent_buckets: hashes.divergent_buckets,
         }
     }
@@ -86,12 +88,14 @@ impl PartitionHashes {
         if self.width != earlier.width {
             return (0..self.width).collect();
         }
-        let mut changed: BTreeSet<u32> =
+        let mut changed_buckets: BTreeSet<u32> =
             self.divergent_buckets.union(&earlier.divergent_buckets).copied().collect();
-        let (current, previous): (BTreeSet<_>, BTreeSet<_>) =
+        let (current_hashes, previous_hashes): (BTreeSet<_>, BTreeSet<_>) =
             (self.hashes.iter().collect(), earlier.hashes.iter().collect());
-        changed.extend(current.symmetric_difference(&previous).map(|(bucket, _)| *bucket));
-        changed
+        changed_buckets.extend(
+            current_hashes.symmetric_difference(&previous_hashes).map(|(bucket, _)| *bucket),
+        );
+        changed_buckets
     }
 }
 
@@ -121,7 +125,7 @@ fn to_postcard<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_stdvec(value).expect("serializing to a Vec cannot fail")
 }
 
-/// Returns the key with its table id set to 0.
+/// Returns the item key with its table id set to 0.
 pub fn strip_table_id(key: &ItemKey) -> ItemKey {
     let (_, partition_key, sort_key) = key.parts();
     ItemKey::new(TableId(0), &partition_key, sort_key.as_deref())
@@ -143,7 +147,7 @@ pub fn decode_row(key: &ItemKey, bytes: &[u8]) -> Result<(SiblingSet, StateHash)
 
 /// Appends a record to a backup stream.
 pub fn write(record: BackupRecord, stream: &mut Vec<u8>) {
-    let (kind, key, rest) = match record {
+    let (kind, key, body) = match record {
         BackupRecord::ItemHash(key, state_hash) => {
             (KIND_ITEM_HASH, Some(key), state_hash.0.to_vec())
         }
@@ -152,20 +156,20 @@ pub fn write(record: BackupRecord, stream: &mut Vec<u8>) {
             (KIND_ITEM, Some(key), row)
         }
         BackupRecord::BucketHashes(hashes) => (KIND_BUCKET_HASHES, None, to_postcard(&hashes)),
-        BackupRecord::BucketFilter(width, selected) => {
-            (KIND_BUCKET_FILTER, None, to_postcard(&(width, selected)))
+        BackupRecord::BucketFilter(width, selected_buckets) => {
+            (KIND_BUCKET_FILTER, None, to_postcard(&(width, selected_buckets)))
         }
         BackupRecord::End(Some(cursor)) => (KIND_END_OF_PAGE, None, cursor.into_bytes()),
         BackupRecord::End(None) => (KIND_END_OF_SCAN, None, Vec::new()),
     };
     let key = key.as_ref().map_or(&[][..], ItemKey::as_bytes);
     let key_len = u16::try_from(key.len()).expect("key length fits in u16");
-    let length = u32::try_from(3 + key.len() + rest.len()).expect("record length fits in u32");
+    let length = u32::try_from(3 + key.len() + body.len()).expect("record length fits in u32");
     stream.extend_from_slice(&length.to_le_bytes());
     stream.push(kind);
     stream.extend_from_slice(&key_len.to_le_bytes());
     stream.extend_from_slice(key);
-    stream.extend_from_slice(&rest);
+    stream.extend_from_slice(&body);
 }
 
 /// Decodes and consumes the next record. Returns `None` at the end of the input.
@@ -200,9 +204,9 @@ pub fn read(stream: &mut &[u8]) -> Result<Option<BackupRecord>, BackupStreamErro
         }
         KIND_BUCKET_FILTER => {
             let buckets = postcard::from_bytes(body);
-            let (width, selected) =
+            let (width, selected_buckets) =
                 buckets.map_err(|_| BackupStreamError::InvalidBody("buckets"))?;
-            BackupRecord::BucketFilter(width, selected)
+            BackupRecord::BucketFilter(width, selected_buckets)
         }
         KIND_END_OF_PAGE => BackupRecord::End(Some(String::from_utf8_lossy(body).into_owned())),
         KIND_END_OF_SCAN => BackupRecord::End(None),

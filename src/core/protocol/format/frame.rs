@@ -178,8 +178,9 @@ pub fn encode(message: &Message, version: u32, buffer: &mut BytesMut) -> Result<
     let payload_start = start + HEADER_BYTES;
     buffer.extend_from_slice(&[0; HEADER_BYTES]);
     let writer = BoundedWriter { max_len: payload_start + MAX_FRAME_BYTES, buffer };
-    let written = super::with_version(version, || legacy_messages::encode_message(message, writer));
-    let failure = match written {
+    let encode_result =
+        super::with_version(version, || legacy_messages::encode_message(message, writer));
+    let failure = match encode_result {
         Ok(Ok(())) => None,
         Ok(Err(error)) => {
             assert_eq!(
@@ -209,7 +210,8 @@ pub fn encode_timestamp(sent_ms: u32, buffer: &mut BytesMut) {
     buffer.extend_from_slice(&marker.to_be_bytes());
 }
 
-/// Returns the first word of a timestamp marker. It detects any single-bit error in the marker.
+/// Returns the first 32-bit word of a timestamp marker: the marker flag and a check value that
+/// detects any single-bit error.
 fn timestamp_check_word(sent_ms: u32) -> u32 {
     TIMESTAMP_FLAG | sent_ms ^ sent_ms >> 31 ^ TIMESTAMP_MAGIC
 }
@@ -218,7 +220,7 @@ fn timestamp_check_word(sent_ms: u32) -> u32 {
 pub struct Decoder {
     buffer: BytesMut,
     version: u32,
-    /// The time in the latest timestamp marker, until it is taken.
+    /// The sender's time from the latest timestamp marker. Cleared by `take_sent_ms`.
     sent_ms: Option<u32>,
 }
 
@@ -296,11 +298,12 @@ fn decode_payload(payload: &[u8], version: u32) -> Result<Message, FrameError> {
     let decoded = super::with_version(version, || legacy_messages::decode_message(payload));
     let decoded = decoded.unwrap_or(Err(postcard::Error::DeserializeBadEncoding));
     let (message, rest) = decoded.map_err(|error| {
-        // Messages added by later releases start with their id, so it can still be extracted.
-        let start = postcard::take_from_bytes::<(u32, MessageId)>(payload).ok();
+        // Try to extract the tag and id of the undecodable message: messages added by later
+        // releases start with both.
+        let tag_and_id = postcard::take_from_bytes::<(u32, MessageId)>(payload).ok();
         FrameError::UndecodableMessage {
-            kind: start.map_or(u32::MAX, |((kind, _), _)| kind),
-            id: start.map(|((_, id), _)| id),
+            kind: tag_and_id.map_or(u32::MAX, |((kind, _), _)| kind),
+            id: tag_and_id.map(|((_, id), _)| id),
             error,
         }
     })?;

@@ -16,7 +16,8 @@ use crate::rpc::{PeerRequest, PeerResponse};
 /// The first format version in which all features share one request and one response message.
 const GENERIC_RPC_MIN_VERSION: u32 = 5;
 
-/// The first of the legacy variant tags. On the wire, the message id follows the tag.
+/// The message tag of an anti-entropy request in releases before 0.3. On the wire, the message id
+/// follows the tag.
 const TAG_ANTI_ENTROPY: u32 = 12;
 const TAG_ANTI_ENTROPY_RESPONSE: u32 = 13;
 /// The highest variant tag that release 0.1 can decode.
@@ -52,7 +53,8 @@ pub(super) fn encode_message<F: Flavor>(
         Some((id, PeerRequest::Changes(changes::ChangeLogRequest::Poll(table)))) => {
             return encode_tagged(TAG_CHANGES, id, &legacy_poll_request(*table), flavor);
         }
-        // Newer messages declare their minimum version through serde attributes.
+        // Translate nothing else: request types added in 0.3 or later declare their minimum format
+        // version through serde attributes.
         _ => {}
     }
     match message {
@@ -66,7 +68,8 @@ pub(super) fn encode_message<F: Flavor>(
             encode_tagged(TAG_CHANGES_RESPONSE, id, response, flavor)
         }
         Message::RateLimitUsage { id, usage } => encode_tagged(TAG_USAGE, id, usage, flavor),
-        // All other messages have the same layout in every version.
+        // Serialize all other messages directly: they need no translation for older format
+        // versions.
         _ => postcard::serialize_with_flavor(message, flavor),
     }
 }
@@ -119,10 +122,10 @@ pub(super) fn decode_message(payload: &[u8]) -> postcard::Result<(Message, &[u8]
 
 fn decode_tagged<'a, T: Deserialize<'a>>(
     payload: &'a [u8],
-    message: impl FnOnce(MessageId, T) -> Message,
+    build_message: impl FnOnce(MessageId, T) -> Message,
 ) -> postcard::Result<(Message, &'a [u8])> {
     let ((_, id, body), rest) = postcard::take_from_bytes::<(u32, MessageId, T)>(payload)?;
-    Ok((message(id, body), rest))
+    Ok((build_message(id, body), rest))
 }
 
 /// Builds the pre-0.3 form of a change log poll: a read with limit 0.
@@ -150,8 +153,8 @@ mod tests {
         };
         let mut frame = bytes::BytesMut::new();
         encode(&message, 4, &mut frame).expect("release 0.2 supports polls");
-        // Tag, id and table, then: no partitions, start from now, subscribed at 0, within
-        // retention, limit 0.
+        // The expected bytes are the tag, message id and table id, followed by: no partitions,
+        // start from now, subscribed at 0, within retention, limit 0.
         assert_eq!(frame[8..], [21, 0x80, 1, 7, 0, 0, 0, 1, 0]);
         assert_eq!(decode_one(&frame, 4), Ok(Some(message)));
     }

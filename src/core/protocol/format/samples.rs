@@ -92,7 +92,7 @@ pub fn probe(id: u64) -> Message {
     Message::Probe { id: MessageId(id) }
 }
 
-fn forward(id: u64, operation: ItemOperation) -> Message {
+fn forward_message(id: u64, operation: ItemOperation) -> Message {
     Message::Forward {
         id: MessageId(id),
         item: Box::new(ItemRequest {
@@ -132,7 +132,7 @@ fn heartbeat() -> HeartbeatState {
     }
 }
 
-fn summary() -> GossipDigest {
+fn gossip_digest() -> GossipDigest {
     GossipDigest {
         round: 9,
         cluster: Some(ClusterId(5)),
@@ -244,7 +244,7 @@ pub fn catalog() -> Catalog {
 /// Returns a catalog with two access keys, one of them revoked. Requires format version 4.
 pub fn access_keys() -> Catalog {
     let mut catalog = Catalog::default();
-    let stamp = || ChangeOrigin { at_us: 1, node_name: "a".into() };
+    let origin = || ChangeOrigin { at_us: 1, node_name: "a".into() };
     for number in [1, 2] {
         let key = AccessKey {
             name: "shop".into(),
@@ -260,9 +260,9 @@ pub fn access_keys() -> Catalog {
         };
         let change =
             CatalogChange::SetKey { id: KeyId([number; 10]), key: Box::new(key), base: None };
-        catalog.apply(&change, &stamp()).expect("the key limit is not reached");
+        catalog.apply(&change, &origin()).expect("the key limit is not reached");
     }
-    catalog.revoke_in_legacy_format(KeyId([2; 10]), stamp().at_us);
+    catalog.revoke_in_legacy_format(KeyId([2; 10]), origin().at_us);
     catalog
 }
 
@@ -302,7 +302,8 @@ fn rejections() -> Vec<Rejection> {
     ]
 }
 
-/// Returns explain responses that cover each merge outcome and each replica result without a state.
+/// Returns sample responses to an explain request, covering every `MergeOutcome` and every
+/// `ReplicaObservation` except `State`.
 fn explanations() -> Vec<Response> {
     let outcomes = [
         MergeOutcome::Done,
@@ -327,8 +328,8 @@ fn explanations() -> Vec<Response> {
         module: None,
         merge: Some(MergeReport { outcome, cost: ModuleCost { fuel: 300, time_us: 0 } }),
     };
-    let explained = |outcome| Response::Explained(Box::new(explain(outcome)));
-    outcomes.into_iter().map(explained).collect()
+    let explain_response = |outcome| Response::Explained(Box::new(explain(outcome)));
+    outcomes.into_iter().map(explain_response).collect()
 }
 
 /// Returns one message of each kind, including each peer request and response.
@@ -354,8 +355,8 @@ pub fn all_message_kinds() -> Vec<Message> {
         write(b"\0\xff"),
         Message::WriteResponse { id, response: Ok(()) },
         Message::WriteResponse { id, response: Err(Rejection::Overloaded) },
-        forward(1, ItemOperation::Get { raw: true }),
-        forward(
+        forward_message(1, ItemOperation::Get { raw: true }),
+        forward_message(
             2,
             ItemOperation::Put {
                 client_context: context(),
@@ -364,8 +365,8 @@ pub fn all_message_kinds() -> Vec<Message> {
                 return_item: true,
             },
         ),
-        forward(3, ItemOperation::Delete { client_context: Some(context()) }),
-        forward(4, ItemOperation::ApplyOperation { operation: Bytes::from_static(b"{}") }),
+        forward_message(3, ItemOperation::Delete { client_context: Some(context()) }),
+        forward_message(4, ItemOperation::ApplyOperation { operation: Bytes::from_static(b"{}") }),
         forward_response(
             5,
             Response::Value(ValueResponse {
@@ -393,7 +394,7 @@ pub fn all_message_kinds() -> Vec<Message> {
             9,
             Response::Rejected(Rejection::QuorumUnmet { needed: 2, got: 1, may_be_stored: true }),
         ),
-        forward(10, ItemOperation::Explain),
+        forward_message(10, ItemOperation::Explain),
         forward_response(
             11,
             Response::Explained(Box::new(Explanation {
@@ -416,7 +417,7 @@ pub fn all_message_kinds() -> Vec<Message> {
         ),
         probe(10),
         Message::ProbeResponse { id },
-        Message::GossipSummary(Box::new(summary())),
+        Message::GossipSummary(Box::new(gossip_digest())),
         Message::GossipUpdate(Box::new(GossipDelta {
             cluster: Some(ClusterId(5)),
             address: Arc::from("127.0.0.1:8102"),
@@ -444,8 +445,10 @@ pub fn all_message_kinds() -> Vec<Message> {
         Message::CatalogUpdate { id, catalog: Box::new(catalog()) },
         Message::CatalogAck { id },
     ]);
-    let rejected = rejections().into_iter().map(Response::Rejected);
-    messages.extend(rejected.chain(explanations()).map(|response| forward_response(12, response)));
+    let rejection_responses = rejections().into_iter().map(Response::Rejected);
+    messages.extend(
+        rejection_responses.chain(explanations()).map(|response| forward_response(12, response)),
+    );
     messages.extend(anti_entropy_messages());
     messages.push(Message::UnsupportedMessage { id, kind: 99, reason: "upgrade it".to_owned() });
     messages.push(Message::RateLimitUsage {

@@ -53,8 +53,7 @@ fn is_response_well_formed(response: &Response) -> bool {
         Response::Absent { context } => context.as_ref().is_none_or(|c| c.is_well_formed()),
         Response::Written { context } => context.is_well_formed(),
         Response::Rejected(_) => true,
-        // Reads are not forwarded, so peers do not normally send explanations, and never nested
-        // ones.
+        // Reject an explain response that is nested inside another one: no correct peer sends that.
         Response::Explained(explanation) => {
             !matches!(explanation.response, Response::Explained(_))
                 && is_response_well_formed(&explanation.response)

@@ -72,22 +72,22 @@ impl ItemCoordinator {
         let is_unstarted_write = |pending: &PendingRequest| {
             !pending.has_responded && !pending.item.operation.is_read() && !pending.may_be_stored()
         };
-        let unstarted: Vec<PendingRequestId> = self
+        let unstarted_write_ids: Vec<PendingRequestId> = self
             .requests
             .iter()
             .filter(|(_, pending)| is_unstarted_write(pending))
             .map(|(id, _)| *id)
             .collect();
-        for id in unstarted {
+        for id in unstarted_write_ids {
             self.respond_once(io, id, Response::Rejected(process_paused()));
             self.remove_request(io, id);
         }
-        let (writes, reads) = std::mem::take(&mut self.deferred)
+        let (writes, reads) = std::mem::take(&mut self.deferred_requests)
             .into_iter()
             .partition::<VecDeque<_>, _>(DeferredRequest::is_write);
-        self.deferred = reads;
+        self.deferred_requests = reads;
         for deferred in writes {
-            self.bytes -= deferred.bytes();
+            self.payload_bytes -= deferred.bytes();
             self.reject_unadmitted(io, deferred.origin(), process_paused());
         }
     }

@@ -51,23 +51,24 @@ impl ItemCoordinator {
         if !should_defer {
             return self.on_request(io, RequestOrigin::Client(request), item);
         }
-        self.bytes += item.operation.size_bytes();
-        self.deferred.push_back(DeferredRequest { request, item, received_ms: now_ms });
+        self.payload_bytes += item.operation.size_bytes();
+        self.deferred_requests.push_back(DeferredRequest { request, item, received_ms: now_ms });
     }
 
     /// Resumes deferred requests once the node has caught up or their wait has timed out.
     pub fn resume_deferred(&mut self, io: &mut Io<'_>) {
-        if self.deferred.is_empty() {
+        if self.deferred_requests.is_empty() {
             return;
         }
         let now_ms = io.now.monotonic_ms;
         let can_resume = io.draining || !io.cluster.membership.is_catching_up(now_ms);
-        let (ready, waiting): (VecDeque<DeferredRequest>, _) = std::mem::take(&mut self.deferred)
-            .into_iter()
-            .partition(|deferred| can_resume || now_ms >= deferred.deadline_ms());
-        self.deferred = waiting;
-        for DeferredRequest { request, mut item, received_ms } in ready {
-            self.bytes -= item.operation.size_bytes();
+        let (ready_requests, waiting_requests): (VecDeque<DeferredRequest>, _) =
+            std::mem::take(&mut self.deferred_requests)
+                .into_iter()
+                .partition(|deferred| can_resume || now_ms >= deferred.deadline_ms());
+        self.deferred_requests = waiting_requests;
+        for DeferredRequest { request, mut item, received_ms } in ready_requests {
+            self.payload_bytes -= item.operation.size_bytes();
             item.timeout_ms = item.timeout_ms.saturating_sub(now_ms - received_ms);
             self.on_request(io, RequestOrigin::Client(request), item);
         }

@@ -26,10 +26,11 @@ const NOT_READY_BACKOFF_MS: u64 = 1_000;
 /// coordinator's own delay for hedging to fallbacks.
 const FORWARD_HEDGE_MS: u64 = 500;
 
-/// The ids of recently received forwards, and the backoff for nodes that rejected one.
+/// The ids of recently received forwarded requests, and the backoff times for nodes that rejected a
+/// request forwarded by this node.
 #[derive(Default)]
 pub(super) struct ForwardingState {
-    received: BTreeSet<(NodeId, MessageId)>,
+    received_ids: BTreeSet<(NodeId, MessageId)>,
     arrival_order: VecDeque<(NodeId, MessageId)>,
     backoff_until_ms: BTreeMap<NodeId, u64>,
 }
@@ -38,14 +39,15 @@ impl ForwardingState {
     /// Records a forwarded request's id. Returns false for a duplicate, which must not be applied
     /// again.
     fn record_if_new(&mut self, from: NodeId, id: MessageId) -> bool {
-        if !self.received.insert((from, id)) && !is_planted(PlantedBug::DuplicateForwardApplied) {
+        if !self.received_ids.insert((from, id)) && !is_planted(PlantedBug::DuplicateForwardApplied)
+        {
             return false;
         }
         self.arrival_order.push_back((from, id));
         if self.arrival_order.len() > FORWARD_DEDUP_CAPACITY
             && let Some(oldest) = self.arrival_order.pop_front()
         {
-            self.received.remove(&oldest);
+            self.received_ids.remove(&oldest);
         }
         true
     }
@@ -70,7 +72,7 @@ impl ItemCoordinator {
         let Some(pending) = self.requests.get(&id) else {
             return false;
         };
-        // Never forward a request twice, to avoid loops.
+        // Coordinate a request from a peer locally: forwarding it again could cause a loop.
         if matches!(pending.origin, RequestOrigin::Peer { .. }) {
             return true;
         }
@@ -81,9 +83,9 @@ impl ItemCoordinator {
         };
         let preference = ring.preference(pending.item.partition);
         let n = (pending.table.definition.n as usize).min(preference.len());
-        let eligible = if pending.item.strict_quorum { &preference[..n] } else { preference };
-        let reachable: Vec<NodeId> =
-            eligible.iter().copied().filter(|&node| io.cluster.is_up(node)).take(n).collect();
+        let eligible_nodes = if pending.item.strict_quorum { &preference[..n] } else { preference };
+        let reachable_nodes: Vec<NodeId> =
+            eligible_nodes.iter().copied().filter(|&node| io.cluster.is_up(node)).take(n).collect();
         // Route all attempts of an operation to one node, which serializes and deduplicates them.
         // Not needed if the module deduplicates.
         let needs_single_coordinator = pending.item.idempotency.is_some()
@@ -94,26 +96,27 @@ impl ItemCoordinator {
                 ItemOperation::Edit(_) => true,
                 _ => false,
             };
-        let is_local_coordinator = match reachable.first() {
+        let is_local_coordinator = match reachable_nodes.first() {
             Some(first) if needs_single_coordinator && pending.forwarded_to.is_empty() => {
                 *first == io.me
             }
-            _ => reachable.contains(&io.me),
+            _ => reachable_nodes.contains(&io.me),
         };
         if is_local_coordinator && pending.local_store_error.is_none() {
             return true;
         }
-        let untried = |node: &NodeId| *node != io.me && !pending.forwarded_to.contains(node);
+        let is_untried = |node: &NodeId| *node != io.me && !pending.forwarded_to.contains(node);
         let now_ms = io.now.monotonic_ms;
-        let ready = |node: &NodeId| {
+        let is_ready = |node: &NodeId| {
             let until_ms = self.forwards.backoff_until_ms.get(node);
             until_ms.is_none_or(|until_ms| now_ms >= *until_ms)
         };
-        let candidates = || reachable.iter().chain(eligible).copied().filter(untried);
-        let chosen = candidates().find(ready).or_else(|| candidates().next());
-        let Some(node) = chosen else {
+        let candidates =
+            || reachable_nodes.iter().chain(eligible_nodes).copied().filter(is_untried);
+        let chosen_node = candidates().find(is_ready).or_else(|| candidates().next());
+        let Some(node) = chosen_node else {
             let rejection = match &pending.local_store_error {
-                None if eligible.contains(&io.me) => return true,
+                None if eligible_nodes.contains(&io.me) => return true,
                 None if pending.peer_disk_full => Rejection::Storage(StoreError::Full),
                 None => Rejection::quorum_unmet(pending.item.w, 0, pending.may_be_applied),
                 Some(error) => Rejection::Storage(error.clone()),
@@ -179,11 +182,11 @@ impl ItemCoordinator {
         }
         let preference = ring.preference(pending.item.partition);
         let n = (pending.table.definition.n as usize).min(preference.len());
-        let eligible = if pending.item.strict_quorum { &preference[..n] } else { preference };
+        let eligible_nodes = if pending.item.strict_quorum { &preference[..n] } else { preference };
         let is_up = |node: &NodeId| io.cluster.is_up(*node);
-        let mut reachable = eligible.iter().copied().filter(is_up).take(n);
-        let untried = |node: &NodeId| *node != io.me && !pending.forwarded_to.contains(node);
-        if let Some(node) = reachable.find(untried) {
+        let mut reachable_nodes = eligible_nodes.iter().copied().filter(is_up).take(n);
+        let is_untried = |node: &NodeId| *node != io.me && !pending.forwarded_to.contains(node);
+        if let Some(node) = reachable_nodes.find(is_untried) {
             pending.timer_ms = (now_ms + FORWARD_HEDGE_MS).min(pending.deadline_ms);
             self.forward(io, id, node);
         }
@@ -240,7 +243,7 @@ impl ItemCoordinator {
         let has_other_attempt =
             !matches!(pending.stage, RequestStage::Forwarded) || !pending.pending_rpcs.is_empty();
         if is_idempotent && !pending.has_responded && has_other_attempt {
-            // Another attempt is still in progress, locally or on a peer.
+            // Do not retry: another attempt is still in progress, locally or on a peer.
             return;
         }
         let can_retry =
@@ -249,7 +252,8 @@ impl ItemCoordinator {
             pending.stage = RequestStage::AwaitingReplicas;
             self.start_request(io, request_id);
         } else {
-            // The write may have been applied, so a retry could duplicate it.
+            // Fail the request instead of retrying: the write may have been applied, and a retry
+            // could duplicate it.
             let rejection = Rejection::quorum_unmet(pending.item.w, 0, true);
             self.reject(io, request_id, rejection);
         }
@@ -273,7 +277,8 @@ impl PendingRequest {
                     | Rejection::Storage(_)
                     | Rejection::ReconcileFailed(_)
                     | Rejection::Quarantined(_) => Rejection::quorum_unmet(self.item.w, 0, true),
-                    // Other rejections are the same on every node.
+                    // Pass other rejections through unchanged: every coordinator would have
+                    // rejected the request in the same way.
                     rejection => rejection,
                 })
             }

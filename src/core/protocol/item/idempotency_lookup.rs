@@ -23,7 +23,8 @@ const CHECK_INTERVAL_MS: u64 = 1_000;
 /// partition.
 #[derive(Default)]
 pub(super) struct OutageTracker {
-    /// `None` before the first check after startup.
+    /// When the last outage was observed, on the monotonic clock; `None` before the first check
+    /// after startup.
     last_outage_ms: Option<u64>,
     last_check_ms: u64,
 }
@@ -35,7 +36,7 @@ impl OutageTracker {
         if self.last_outage_ms.is_some() && now_ms < self.last_check_ms + CHECK_INTERVAL_MS {
             return;
         }
-        // A late check means that the process was suspended or swapped out.
+        // Treat an overdue check as a process pause: the process was suspended or swapped out.
         let was_paused = now_ms > self.last_check_ms + 2 * CHECK_INTERVAL_MS;
         self.last_check_ms = now_ms;
         let membership = &io.cluster.membership;
@@ -69,12 +70,12 @@ impl ItemCoordinator {
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
-        base: &Row,
+        base_row: &Row,
     ) -> bool {
         let Some(pending) = self.requests.get_mut(&id) else {
             return false;
         };
-        let needs_lookup = |idempotency| evicted_keys::needs_lookup(&base.set, idempotency);
+        let needs_lookup = |idempotency| evicted_keys::needs_lookup(&base_row.set, idempotency);
         if pending.checked_idempotency_key || !pending.item.idempotency.is_some_and(needs_lookup) {
             return false;
         }
@@ -92,8 +93,9 @@ impl ItemCoordinator {
         true
     }
 
-    /// Abandons a slow or failed key lookup and stores the write unmerged, so that replication can
-    /// still deduplicate it. Returns false if no lookup is running or the deadline has passed.
+    /// Abandons a slow or failed idempotency key lookup and stores the write as an unmerged
+    /// sibling, which replication can still deduplicate. Returns false if no lookup is running or
+    /// the deadline has passed.
     pub(super) fn abandon_idempotency_lookup(
         &mut self,
         io: &mut Io<'_>,

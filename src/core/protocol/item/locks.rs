@@ -36,8 +36,8 @@ impl ItemCoordinator {
         }
     }
 
-    /// Passes the lock to the next waiter. If the request does not hold the lock, removes it from
-    /// the queue.
+    /// Passes the item's lock to the next waiting request. If request `id` is only waiting for the
+    /// lock, removes that request from the queue instead.
     pub(super) fn unlock_item(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         let Some(pending) = self.requests.get_mut(&id) else {
             return;
@@ -51,14 +51,19 @@ impl ItemCoordinator {
             return;
         }
         let key = pending.item.key.clone();
-        let next = self.item_locks.get_mut(&key).and_then(|waiters| waiters.pop_front());
-        match next.and_then(|next| self.requests.get_mut(&next).map(|pending| (next, pending))) {
-            Some((next, pending)) => {
+        let next_waiter = self.item_locks.get_mut(&key).and_then(|waiters| waiters.pop_front());
+        match next_waiter.and_then(|next_waiter| {
+            self.requests.get_mut(&next_waiter).map(|pending| (next_waiter, pending))
+        }) {
+            Some((next_waiter, pending)) => {
                 pending.holds_item_lock = true;
-                io.queue_event(InternalEvent::Resume(next));
+                io.queue_event(InternalEvent::Resume(next_waiter));
             }
             None => {
-                debug_assert!(next.is_none(), "a removed request must not stay in the lock queue");
+                debug_assert!(
+                    next_waiter.is_none(),
+                    "a removed request must not stay in the lock queue"
+                );
                 self.item_locks.remove(&key);
             }
         }

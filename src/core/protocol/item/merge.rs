@@ -57,11 +57,11 @@ impl ItemCoordinator {
 
     /// Merges a write with the existing siblings, because it would exceed the table's sibling
     /// threshold.
-    pub(super) fn merge_for_write(&mut self, io: &mut Io<'_>, id: PendingRequestId, base: Row) {
+    pub(super) fn merge_for_write(&mut self, io: &mut Io<'_>, id: PendingRequestId, base_row: Row) {
         if !self.check_deadline(io, id) || !self.lock_item(io, id) {
             return;
         }
-        if self.start_idempotency_lookup(io, id, &base) {
+        if self.start_idempotency_lookup(io, id, &base_row) {
             return;
         }
         let mint_params = io.mint_params();
@@ -74,15 +74,21 @@ impl ItemCoordinator {
             return self.store_unmerged(io, id);
         };
         if client_write.idempotency.is_some_and(|idempotency| {
-            idempotency.status_in(base.set.context()) != IdempotencyStatus::New
+            idempotency.status_in(base_row.set.context()) != IdempotencyStatus::New
         }) {
-            // The idempotency key has since arrived from a peer. Let the store detect the
-            // duplicate.
+            // Skip the merge and let the store detect the duplicate: the write's idempotency key
+            // has meanwhile arrived from a peer.
             return self.store_unmerged(io, id);
         }
-        let (planned, written) = plan_write(base.clone(), &client_write, &mint_params);
-        let request = pending.module_request(&module, &planned.set);
-        pending.start_job(RequestStage::MergingForWrite { base, planned, written, mint_params });
+        let (planned_row, applied_write) =
+            plan_write(base_row.clone(), &client_write, &mint_params);
+        let request = pending.module_request(&module, &planned_row.set);
+        pending.start_job(RequestStage::MergingForWrite {
+            base_row,
+            planned_row,
+            applied_write,
+            mint_params,
+        });
         io.counters.write_merges += 1;
         io.run_module(Job::CoordinatorModuleCall(id), request);
     }
@@ -130,30 +136,43 @@ impl ItemCoordinator {
                 self.respond_once(io, id, response);
                 self.remove_if_finished(io, id);
             }
-            RequestStage::MergingForWrite { base, planned, written, mint_params } => match reply {
-                ModuleResponse::Done { value, .. } => {
-                    let siblings = module_siblings(&planned.set);
-                    let content_type = match &value {
-                        Some(value) => merged_content_type(&siblings, value),
-                        None => Arc::from(""),
-                    };
-                    let max_actors = pending.table.definition.max_actors as usize;
-                    let expires = merged_expiry(&pending.table, &planned.set);
-                    let value = (value, content_type);
-                    let (row, _) = plan_merge(planned, value, expires, &mint_params, max_actors);
-                    self.compare_and_swap(
-                        io,
-                        id,
-                        base,
-                        row.clone(),
-                        RequestStage::StoringMerge { written, row },
-                    );
+            RequestStage::MergingForWrite { base_row, planned_row, applied_write, mint_params } => {
+                match reply {
+                    ModuleResponse::Done { value, .. } => {
+                        let siblings = module_siblings(&planned_row.set);
+                        let content_type = match &value {
+                            Some(value) => merged_content_type(&siblings, value),
+                            None => Arc::from(""),
+                        };
+                        let max_actors = pending.table.definition.max_actors as usize;
+                        let expires = merged_expiry(&pending.table, &planned_row.set);
+                        let value = (value, content_type);
+                        let (row, _) =
+                            plan_merge(planned_row, value, expires, &mint_params, max_actors);
+                        self.compare_and_swap(
+                            io,
+                            id,
+                            base_row,
+                            row.clone(),
+                            RequestStage::StoringMerge { applied_write, row },
+                        );
+                    }
+                    _ => self.store_unmerged(io, id),
                 }
-                _ => self.store_unmerged(io, id),
-            },
-            RequestStage::ApplyingOperation { base, planned, event, expires } => {
-                self.on_applied(io, id, base, planned, (event, expires), reply)
             }
+            RequestStage::ApplyingOperation {
+                base_row,
+                planned_row,
+                dot_and_timestamp,
+                expires,
+            } => self.on_operation_applied(
+                io,
+                id,
+                base_row,
+                planned_row,
+                (dot_and_timestamp, expires),
+                reply,
+            ),
             stage => unreachable!("unexpected module response in stage {stage:?}"),
         }
     }
@@ -173,9 +192,9 @@ impl ItemCoordinator {
         let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
-        // Continuous writes from peers could starve an operation. After enough conflicts, join its
-        // result with the current row instead. It supersedes only what it saw, and a later merge
-        // combines the siblings.
+        // After `MAX_MERGE_ATTEMPTS` attempts, join the operation's result with the current row
+        // instead of using compare-and-swap, so that writes from peers cannot starve the operation.
+        // Concurrent writes remain as siblings.
         let is_operation = matches!(stage, RequestStage::StoringOperation { .. });
         let mutation = if is_operation && pending.attempts + 1 >= MAX_MERGE_ATTEMPTS {
             Mutation::Join {

@@ -88,7 +88,7 @@ impl RequestOrigin {
 /// The processing stage of an item request.
 #[derive(Debug)]
 enum RequestStage {
-    /// The request waits only for replicas, if for anything.
+    /// The request has no local work in progress, but may be waiting for responses from replicas.
     AwaitingReplicas,
     /// The request was forwarded to another coordinator.
     Forwarded,
@@ -103,16 +103,21 @@ enum RequestStage {
     /// The local store is minting a dot and applying the write.
     WritingLocally,
     /// The module is merging the write with the existing siblings.
-    MergingForWrite { base: Row, planned: Row, written: AppliedWrite, mint_params: MintParams },
+    MergingForWrite {
+        base_row: Row,
+        planned_row: Row,
+        applied_write: AppliedWrite,
+        mint_params: MintParams,
+    },
     /// The store is replacing the row with the merge result by compare-and-swap.
-    StoringMerge { written: AppliedWrite, row: Row },
+    StoringMerge { applied_write: AppliedWrite, row: Row },
     /// The store is reading the row that an operation applies to.
     LoadingRow { quorum_state: SiblingSet },
     /// The module is applying the operation.
     ApplyingOperation {
-        base: Row,
-        planned: Row,
-        event: (Dot, u64),
+        base_row: Row,
+        planned_row: Row,
+        dot_and_timestamp: (Dot, u64),
         /// The item's expiry after the operation.
         expires: Option<Expiry>,
     },
@@ -134,10 +139,11 @@ struct PendingRequest {
     has_responded: bool,
     /// The response for the client if the write succeeds.
     success_response: Option<Response>,
-    /// The state to replicate: only the new version, or the full sibling set.
+    /// The state to replicate: only the new sibling, or the full sibling set.
     delta: Option<SiblingSet>,
     quorum_read: Option<QuorumRead>,
-    /// Boxed to keep this struct under the allocator's 1 KiB fast path; reads do not use it.
+    /// The state of the quorum write; `None` for a read. Boxed to keep `PendingRequest` within the
+    /// allocator's 1 KiB fast path.
     quorum_write: Option<Box<QuorumWrite>>,
     /// The primaries for which a hint is stored in the same transaction as the local write.
     local_hints: Vec<NodeId>,
@@ -172,7 +178,7 @@ struct PendingRequest {
     /// Whether a store or module request is in flight.
     has_pending_job: bool,
     /// Payload size, counted against `MAX_IN_FLIGHT_BYTES`.
-    bytes: usize,
+    payload_bytes: usize,
     /// The trace of an explain request.
     trace: Option<Box<explain::ReadTrace>>,
 }
@@ -182,9 +188,9 @@ struct PendingRequest {
 pub(super) struct ItemCoordinator {
     requests: PendingMap<PendingRequestId, Box<PendingRequest>>,
     /// Requests that wait until this node may serve clients.
-    deferred: VecDeque<DeferredRequest>,
-    /// Total payload size of `requests` and `deferred`.
-    bytes: usize,
+    deferred_requests: VecDeque<DeferredRequest>,
+    /// Total payload size of all in-flight and deferred requests.
+    payload_bytes: usize,
     timers: RequestTimers,
     /// Items locked by a merge or an operation, each with its queue of waiting requests.
     item_locks: BTreeMap<ItemKey, VecDeque<PendingRequestId>>,
@@ -195,13 +201,13 @@ pub(super) struct ItemCoordinator {
 impl ItemCoordinator {
     /// Returns the number of in-flight and deferred requests.
     pub fn len(&self) -> usize {
-        self.requests.len() + self.deferred.len()
+        self.requests.len() + self.deferred_requests.len()
     }
 
     /// Returns the number of requests that have not been responded to.
     pub fn pending_count(&self) -> usize {
         let requests = self.requests.values();
-        self.deferred.len() + requests.filter(|pending| !pending.has_responded).count()
+        self.deferred_requests.len() + requests.filter(|pending| !pending.has_responded).count()
     }
 
     /// Returns whether an in-flight request on this partition started at or before `cutoff_ms`.
@@ -213,7 +219,7 @@ impl ItemCoordinator {
 
     /// Returns whether another request of this size can be admitted. An idle node admits any size.
     fn has_capacity_for(&self, bytes: usize) -> bool {
-        let fits = self.bytes + bytes <= MAX_IN_FLIGHT_BYTES;
+        let fits = self.payload_bytes + bytes <= MAX_IN_FLIGHT_BYTES;
         self.len() < MAX_IN_FLIGHT_REQUESTS && (fits || self.len() == 0)
     }
 
@@ -221,8 +227,8 @@ impl ItemCoordinator {
     pub fn tick(&mut self, io: &mut Io<'_>) {
         self.outages.tick(io);
         self.resume_deferred(io);
-        while let Some(pending) = self.timers.take_due(io.now.monotonic_ms) {
-            self.on_timer(io, pending);
+        while let Some(request_id) = self.timers.take_due(io.now.monotonic_ms) {
+            self.on_timer(io, request_id);
         }
     }
 
@@ -262,8 +268,8 @@ impl ItemCoordinator {
         {
             item.idempotency = None;
         }
-        let bytes = item.operation.size_bytes();
-        self.bytes += bytes;
+        let payload_bytes = item.operation.size_bytes();
+        self.payload_bytes += payload_bytes;
         let id = PendingRequestId(io.next_id());
         let now_ms = io.now.monotonic_ms;
         let deadline_ms = now_ms + item.timeout_ms;
@@ -303,7 +309,7 @@ impl ItemCoordinator {
             is_duplicate: false,
             peer_disk_full: false,
             has_pending_job: false,
-            bytes,
+            payload_bytes,
             trace,
         });
         if timer_ms <= deadline_ms {
@@ -375,20 +381,20 @@ impl ItemCoordinator {
             return;
         }
         // The deadline has passed: treat peers that have not responded as failed.
-        let unresponsive: Vec<NodeId> = pending
+        let unresponsive_nodes: Vec<NodeId> = pending
             .pending_rpcs
             .iter()
-            .filter_map(|message| io.pending_rpc_target(*message))
+            .filter_map(|message_id| io.pending_rpc_target(*message_id))
             .collect();
         let has_responded = pending.has_responded;
-        let stored = pending.delta.is_some();
+        let is_stored_locally = pending.delta.is_some();
         let is_write = !pending.item.operation.is_read();
-        let needed = if is_write { pending.item.w } else { pending.item.r };
-        for node in unresponsive {
+        let quorum_size = if is_write { pending.item.w } else { pending.item.r };
+        for node in unresponsive_nodes {
             io.queue_event(InternalEvent::PeerTimedOut(node));
         }
         self.step_quorum_read(io, id, QuorumRead::on_timeout);
-        if stored {
+        if is_stored_locally {
             self.step_quorum_write(io, id, QuorumWrite::on_timeout);
         }
         let Some(pending) = self.requests.get_mut(&id) else {
@@ -397,14 +403,14 @@ impl ItemCoordinator {
         if !pending.has_responded && !has_responded {
             let may_be_stored = is_write
                 && (pending.has_pending_job
-                    || stored
+                    || is_stored_locally
                     || matches!(pending.stage, RequestStage::Forwarded));
             let is_merging = matches!(pending.stage, RequestStage::MergingForRead { .. });
             let rejection = if is_merging && pending.origin.is_client() {
                 Rejection::MergeTimedOut
             } else {
                 io.counters.quorum_unmet += 1;
-                Rejection::quorum_unmet(needed, 0, may_be_stored)
+                Rejection::quorum_unmet(quorum_size, 0, may_be_stored)
             };
             self.reject(io, id, rejection);
         }
@@ -478,10 +484,10 @@ impl ItemCoordinator {
     fn remove_request(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         self.unlock_item(io, id);
         if let Some(pending) = self.requests.remove(&id) {
-            self.bytes -= pending.bytes;
+            self.payload_bytes -= pending.payload_bytes;
             self.timers.cancel((pending.timer_ms, id));
-            for message in pending.pending_rpcs {
-                io.take_pending_rpc(message);
+            for message_id in pending.pending_rpcs {
+                io.take_pending_rpc(message_id);
             }
         }
     }
@@ -503,7 +509,7 @@ impl ItemCoordinator {
 
     fn clear_pending_rpc(&mut self, pending: PendingRequestId, id: MessageId) {
         if let Some(pending) = self.requests.get_mut(&pending) {
-            pending.pending_rpcs.retain(|pending_rpcs| *pending_rpcs != id);
+            pending.pending_rpcs.retain(|rpc_id| *rpc_id != id);
         }
     }
 

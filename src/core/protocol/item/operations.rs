@@ -22,8 +22,8 @@ use crate::message::{ItemOperation, Rejection, Response};
 use crate::replica::{Row, mint_operation_dot, plan_deduplicated_operation, plan_operation};
 
 impl ItemCoordinator {
-    /// Locks the item and starts an operation's quorum read. With R = 1, reads only the local row
-    /// if this replica is complete.
+    /// Locks the item and starts a CRDT operation's quorum read. With R = 1, reads only the local
+    /// row, unless the local replica is still being rebuilt.
     pub(super) fn start_operation(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         if !self.lock_item(io, id) {
             return;
@@ -56,7 +56,12 @@ impl ItemCoordinator {
         io.store(Job::CoordinatorRead(id), request);
     }
 
-    pub(super) fn on_operation_row(&mut self, io: &mut Io<'_>, id: PendingRequestId, base: Row) {
+    pub(super) fn on_operation_row(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        base_row: Row,
+    ) {
         if !self.check_deadline(io, id) {
             return;
         }
@@ -83,29 +88,31 @@ impl ItemCoordinator {
         else {
             return;
         };
-        let mut joined = base.clone();
-        joined.set.sync(&quorum_state);
-        let key_status =
-            pending.item.idempotency.map(|idempotency| idempotency.status_in(joined.set.context()));
+        let mut joined_row = base_row.clone();
+        joined_row.set.sync(&quorum_state);
+        let key_status = pending
+            .item
+            .idempotency
+            .map(|idempotency| idempotency.status_in(joined_row.set.context()));
         if key_status == Some(IdempotencyStatus::KeyReused) {
             return self.reject(io, id, Rejection::KeyReused);
         }
         if key_status == Some(IdempotencyStatus::AlreadyApplied) {
-            return self.handle_duplicate_operation(io, id, joined.set);
+            return self.handle_duplicate_operation(io, id, joined_row.set);
         }
         let max_actors = pending.table.definition.max_actors as usize;
         let edit_base =
-            pending.edit().map(|edit| edit.resolve_base(joined.set.context(), max_actors));
+            pending.edit().map(|edit| edit.resolve_base(joined_row.set.context(), max_actors));
         let edit_base = match edit_base.transpose() {
             Ok(edit_base) => edit_base,
             Err(rejection) => return self.reject(io, id, rejection),
         };
-        let expires = pending.operation_expiry(io, &joined.set);
-        if joined.set.is_expired(io.cluster_time_us()) {
+        let expires = pending.operation_expiry(io, &joined_row.set);
+        if joined_row.set.is_expired(io.cluster_time_us()) {
             // The item has expired, so apply the operation to an empty state.
-            joined.set = joined.set.without_versions();
+            joined_row.set = joined_row.set.without_versions();
         }
-        let (planned, dot, written_at_us) = mint_operation_dot(joined, &mint_params);
+        let (planned_row, dot, written_at_us) = mint_operation_dot(joined_row, &mint_params);
         let passes_operation_id =
             pending.module_deduplicates && !is_planted(PlantedBug::OperationIdsOmitted);
         let request = ModuleRequest {
@@ -121,12 +128,12 @@ impl ItemCoordinator {
                     .map(IdempotencyRecord::operation_id),
             }),
             render: true,
-            ..pending.module_request(&module, &planned.set)
+            ..pending.module_request(&module, &planned_row.set)
         };
         pending.start_job(RequestStage::ApplyingOperation {
-            base,
-            planned,
-            event: (dot, written_at_us),
+            base_row,
+            planned_row,
+            dot_and_timestamp: (dot, written_at_us),
             expires,
         });
         io.run_module(Job::CoordinatorModuleCall(id), request);
@@ -140,7 +147,7 @@ impl ItemCoordinator {
         id: PendingRequestId,
         set: SiblingSet,
     ) {
-        if !self.plan_operation_put(io, id) {
+        if !self.plan_operation_replication(io, id) {
             return;
         }
         let Some(pending) = self.requests.get_mut(&id) else {
@@ -157,8 +164,13 @@ impl ItemCoordinator {
         sync_local_row(io, id, pending, set);
     }
 
-    pub(super) fn plan_operation_put(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
-        // Plan replication now, since liveness may have changed while the module ran.
+    pub(super) fn plan_operation_replication(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+    ) -> bool {
+        // Select the target replicas only now, since nodes may have gone up or down while the
+        // module ran.
         if self.plan_replication(io, id) {
             return true;
         }
@@ -167,13 +179,13 @@ impl ItemCoordinator {
     }
 
     /// Stores the module's result of an operation, or rejects the request if the module failed.
-    pub(super) fn on_applied(
+    pub(super) fn on_operation_applied(
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
-        base: Row,
-        planned: Row,
-        (event, expires): ((Dot, u64), Option<Expiry>),
+        base_row: Row,
+        planned_row: Row,
+        (dot_and_timestamp, expires): ((Dot, u64), Option<Expiry>),
         reply: ModuleResponse,
     ) {
         let (state, view) = match reply {
@@ -188,18 +200,30 @@ impl ItemCoordinator {
         let max_actors = pending.table.definition.max_actors as usize;
         let state = (state, Arc::from(STATE_CONTENT_TYPE));
         let row = match pending.item.idempotency {
-            Some(idempotency) if pending.module_deduplicates => {
-                plan_deduplicated_operation(planned, event, state, expires, idempotency, max_actors)
-            }
-            idempotency => plan_operation(planned, event, state, expires, idempotency, max_actors),
+            Some(idempotency) if pending.module_deduplicates => plan_deduplicated_operation(
+                planned_row,
+                dot_and_timestamp,
+                state,
+                expires,
+                idempotency,
+                max_actors,
+            ),
+            idempotency => plan_operation(
+                planned_row,
+                dot_and_timestamp,
+                state,
+                expires,
+                idempotency,
+                max_actors,
+            ),
         };
         let response = match pending.edit().filter(|edit| edit.minimal_response) {
-            Some(edit) => Response::Written { context: edit.context_after(event) },
+            Some(edit) => Response::Written { context: edit.context_after(dot_and_timestamp) },
             None => pending.view_response(&row.set, view),
         };
-        if self.plan_operation_put(io, id) {
+        if self.plan_operation_replication(io, id) {
             let stage = RequestStage::StoringOperation { row: row.clone(), response };
-            self.compare_and_swap(io, id, base, row, stage);
+            self.compare_and_swap(io, id, base_row, row, stage);
         }
     }
 }
@@ -229,7 +253,7 @@ impl PendingRequest {
 
 /// Converts an unsuccessful module response into the client's rejection.
 fn to_rejection(reply: ModuleResponse) -> Rejection {
-    let failed = |reason: &str| Rejection::ReconcileFailed(reason.to_owned());
+    let reconcile_failure = |reason: &str| Rejection::ReconcileFailed(reason.to_owned());
     match reply {
         ModuleResponse::BadOperation { reason, .. } => Rejection::BadOperation(reason),
         ModuleResponse::Failed(reason) | ModuleResponse::Rejected(reason) => {
@@ -240,7 +264,11 @@ fn to_rejection(reply: ModuleResponse) -> Rejection {
         }
         ModuleResponse::Overloaded => Rejection::Overloaded,
         ModuleResponse::Quarantined(reason) => Rejection::Quarantined(reason),
-        ModuleResponse::Unresolved => failed("the reconciler declines to merge the siblings"),
-        ModuleResponse::Done { .. } => failed("the reconciler returned no state for the operation"),
+        ModuleResponse::Unresolved => {
+            reconcile_failure("the reconciler declines to merge the siblings")
+        }
+        ModuleResponse::Done { .. } => {
+            reconcile_failure("the reconciler returned no state for the operation")
+        }
     }
 }

@@ -22,7 +22,7 @@ impl ItemCoordinator {
         };
         let preference = ring.preference(pending.item.partition);
         let n = (pending.table.definition.n as usize).min(preference.len());
-        let (get, actions) = QuorumRead::new(
+        let (quorum_read, actions) = QuorumRead::new(
             preference,
             n,
             pending.item.r as usize,
@@ -31,7 +31,7 @@ impl ItemCoordinator {
             |node| io.cluster.is_up(node),
         );
         if let Some(pending) = self.requests.get_mut(&id) {
-            pending.quorum_read = Some(get);
+            pending.quorum_read = Some(quorum_read);
         }
         self.execute_read_actions(io, id, actions);
     }
@@ -49,14 +49,15 @@ impl ItemCoordinator {
             };
             let partition = pending.item.partition;
             let key = pending.item.key.clone();
-            let (needed, may_be_stored) = (pending.item.r, pending.success_response.is_some());
+            let (quorum_size, may_be_stored) = (pending.item.r, pending.success_response.is_some());
             let allows_digest_reads = pending.allows_digest_reads();
             let idempotency = pending.idempotency_to_look_up();
             if let GetAction::ReadReplica { node, .. } = &action {
                 pending.trace_request(*node);
             }
             match action {
-                // The local replica is being rebuilt, so a missing row must not count as absent.
+                // Treat the local read as failed while the replica is being rebuilt, so that a row
+                // not yet transferred does not count as absent.
                 GetAction::ReadReplica { node, .. }
                     if node == io.me && !io.cluster.has_complete_replica(partition) =>
                 {
@@ -68,14 +69,15 @@ impl ItemCoordinator {
                 }
                 GetAction::ReadReplica { node, hash_only } => {
                     let hash_only = hash_only && allows_digest_reads;
-                    let read = |id| Message::Read { id, partition, key, hash_only, idempotency };
-                    self.send_rpc(io, node, PendingRpc::Read(id), id, read);
+                    let build_message =
+                        |id| Message::Read { id, partition, key, hash_only, idempotency };
+                    self.send_rpc(io, node, PendingRpc::Read(id), id, build_message);
                 }
                 GetAction::Respond { set, hash } => self.on_read_quorum(io, id, set, hash),
                 GetAction::QuorumUnmet { .. } if self.abandon_idempotency_lookup(io, id) => {}
                 GetAction::QuorumUnmet { responses } => {
                     io.counters.quorum_unmet += 1;
-                    let rejection = Rejection::quorum_unmet(needed, responses, may_be_stored);
+                    let rejection = Rejection::quorum_unmet(quorum_size, responses, may_be_stored);
                     self.respond_once(io, id, Response::Rejected(rejection));
                 }
                 GetAction::Repair { node, set } => {
@@ -87,7 +89,7 @@ impl ItemCoordinator {
         if is_rebuilding {
             let me = io.me;
             self.trace_failure(id, me);
-            self.step_quorum_read(io, id, |get| get.on_failure(me));
+            self.step_quorum_read(io, id, |quorum_read| quorum_read.on_failure(me));
         }
         self.remove_if_finished(io, id);
     }
@@ -137,24 +139,28 @@ impl ItemCoordinator {
             Ok(row) => {
                 let me = io.me;
                 let (set, hash) = match row {
-                    Some((row, state)) => (row.set, state),
+                    Some((row, state_hash)) => (row.set, state_hash),
                     None => (SiblingSet::new(), StateHash::EMPTY),
                 };
                 let response = ReadResponse::State(set);
                 self.trace_response(id, me, &response);
-                self.step_quorum_read(io, id, |get| get.on_response_with_hash(me, response, hash));
+                self.step_quorum_read(io, id, |quorum_read| {
+                    quorum_read.on_response_with_hash(me, response, hash)
+                });
             }
             Err(error) if matches!(self.stage(id), Some(RequestStage::LoadingRow { .. })) => {
                 self.fail_write(io, id, error);
             }
             Err(_) if is_planted(PlantedBug::FailedReadIsAbsent) => {
-                let (me, empty) = (io.me, ReadResponse::State(SiblingSet::new()));
-                self.step_quorum_read(io, id, |get| get.on_response(me, empty));
+                let (me, empty_response) = (io.me, ReadResponse::State(SiblingSet::new()));
+                self.step_quorum_read(io, id, |quorum_read| {
+                    quorum_read.on_response(me, empty_response)
+                });
             }
             Err(_) => {
                 let me = io.me;
                 self.trace_failure(id, me);
-                self.step_quorum_read(io, id, |get| get.on_failure(me));
+                self.step_quorum_read(io, id, |quorum_read| quorum_read.on_failure(me));
             }
         }
     }
@@ -187,7 +193,9 @@ impl ItemCoordinator {
             Ok(response) => {
                 self.clear_pending_rpc(request_id, id);
                 self.trace_response(request_id, from, &response);
-                self.step_quorum_read(io, request_id, |get| get.on_response(from, response));
+                self.step_quorum_read(io, request_id, |quorum_read| {
+                    quorum_read.on_response(from, response)
+                });
             }
             Err(_) => self.on_read_lost(io, request_id, id, from),
         }
@@ -203,7 +211,7 @@ impl ItemCoordinator {
     ) {
         self.clear_pending_rpc(request_id, id);
         self.trace_failure(request_id, node);
-        self.step_quorum_read(io, request_id, |get| get.on_failure(node));
+        self.step_quorum_read(io, request_id, |quorum_read| quorum_read.on_failure(node));
     }
 
     pub(super) fn step_quorum_read(
@@ -212,10 +220,10 @@ impl ItemCoordinator {
         id: PendingRequestId,
         step: impl FnOnce(&mut QuorumRead) -> Vec<GetAction>,
     ) {
-        if let Some(get) =
+        if let Some(quorum_read) =
             self.requests.get_mut(&id).and_then(|pending| pending.quorum_read.as_mut())
         {
-            let actions = step(get);
+            let actions = step(quorum_read);
             self.execute_read_actions(io, id, actions);
         }
     }
@@ -264,7 +272,8 @@ impl ItemCoordinator {
                     let context = (!set.is_empty()).then(|| set.context().clone());
                     self.respond_once(io, id, Response::Absent { context });
                 } else {
-                    // A retried delete must not remove writes made since its first attempt.
+                    // Give a retried delete an empty causal context, so that it does not remove
+                    // writes made since the first attempt.
                     let client_context =
                         if is_duplicate { Context::new() } else { set.context().clone() };
                     pending.item.operation =

@@ -17,7 +17,7 @@ use crate::message::{Response, ValueResponse};
 /// The media type of a CRDT's internal state, which clients never see.
 pub(crate) const STATE_CONTENT_TYPE: &str = "application/octet-stream";
 
-/// Returns the siblings as module input, sorted by effective dot.
+/// Returns the siblings as input for a merge module, sorted by [`Version::effective_dot`].
 pub fn module_siblings(set: &SiblingSet) -> Vec<ModuleSibling> {
     let mut siblings: Vec<ModuleSibling> = set
         .siblings()
@@ -33,15 +33,15 @@ pub fn module_siblings(set: &SiblingSet) -> Vec<ModuleSibling> {
 /// Chooses the media type of a merged value, since modules return only bytes. Uses the newest
 /// sibling with the same bytes, or else the newest that is not a tombstone.
 pub fn merged_content_type(siblings: &[ModuleSibling], value: &Bytes) -> Arc<str> {
-    let newest = |predicate: &dyn Fn(&Version) -> bool| {
+    let newest_content_type = |predicate: &dyn Fn(&Version) -> bool| {
         siblings
             .iter()
             .filter(|sibling| predicate(&sibling.version))
             .max_by_key(|sibling| (sibling.version.written_at_us, sibling.dot))
             .map(|sibling| sibling.version.content_type.clone())
     };
-    newest(&|version| version.value.as_ref() == Some(value))
-        .or_else(|| newest(&|version| version.value.is_some()))
+    newest_content_type(&|version| version.value.as_ref() == Some(value))
+        .or_else(|| newest_content_type(&|version| version.value.is_some()))
         .unwrap_or_else(|| Arc::from(STATE_CONTENT_TYPE))
 }
 
@@ -78,7 +78,8 @@ pub(crate) fn render_item(
         return RenderStep::Respond(value_response(set, hash));
     }
     let Some(module) = &table.module else {
-        // Report it if the table's reconciler is unavailable on this node.
+        // Return the siblings unmerged, with a reason if the table has a reconciler that is
+        // unavailable on this node.
         let reason = table.definition.reconciler.as_ref().map(|name| {
             if table.reconciler_deleted {
                 format!(
@@ -91,8 +92,8 @@ pub(crate) fn render_item(
         return RenderStep::Respond(Response::Siblings { set, reason, raw: false });
     };
     let request = module_request(table, key, module, &set);
-    // Stored values must stay readable even if the table's size limit was lowered. Otherwise keep
-    // the limit, so that clients can write a merged value back.
+    // Raise the module's output limit to fit the stored values, in case the table's size limit was
+    // lowered. Raise it no further, so that clients can write a merged value back.
     let stored_bytes = if is_data_type {
         2 * value_sizes(&set).sum::<u64>()
     } else {
@@ -161,7 +162,7 @@ fn are_siblings_identical(set: &SiblingSet) -> bool {
 
 /// Builds the response for a set that has a single distinct value.
 fn value_response(set: SiblingSet, hash: StateHash) -> Response {
-    let siblings = set.len() as u32;
+    let sibling_count = set.len() as u32;
     let (expires_at_us, written_at_us) = (set.expires_at_us(), Some(set.newest_us()));
     let (context, mut versions) = set.into_parts();
     let version = versions.next().expect("the set has a sibling");
@@ -169,7 +170,7 @@ fn value_response(set: SiblingSet, hash: StateHash) -> Response {
         value: version.value.unwrap_or_default(),
         content_type: version.content_type,
         context,
-        siblings,
+        siblings: sibling_count,
         hash,
         merged_by: None,
         expires_at_us,
@@ -191,16 +192,17 @@ pub(crate) fn merged_response(
     now_us: u64,
 ) -> Response {
     let expires_at_us = merged_expiry(table, &set).map_or(NEVER_EXPIRES_US, |expiry| expiry.at_us);
-    let siblings = set.len() as u32;
+    let sibling_count = set.len() as u32;
     let merged_by = match (&table.definition.reconciler, &table.module) {
-        (Some(name), Some(module)) if siblings > 1 => Some((name.clone(), module.digest)),
+        (Some(name), Some(module)) if sibling_count > 1 => Some((name.clone(), module.digest)),
         _ => None,
     };
     let reason = match reply {
         ModuleResponse::Done { value: None, .. } => {
             return Response::Absent { context: Some(set.context().clone()) };
         }
-        // The winning write has expired, although a losing sibling has not.
+        // Report the item as absent: the last-write-wins winner has expired, although a losing
+        // sibling has not.
         ModuleResponse::Done { .. } if expires_at_us <= now_us => {
             return Response::Absent { context: Some(set.context().after_expiry()) };
         }
@@ -216,7 +218,7 @@ pub(crate) fn merged_response(
                 value,
                 content_type,
                 context: set.context().clone(),
-                siblings,
+                siblings: sibling_count,
                 hash: set.hash(),
                 merged_by,
                 expires_at_us: Some(expires_at_us)

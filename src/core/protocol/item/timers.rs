@@ -67,17 +67,17 @@ impl RequestTimers {
     /// Removes the earliest timer and returns its request, which may have finished. Returns `None`
     /// if no timer is due.
     pub fn take_due(&mut self, now_ms: u64) -> Option<PendingRequestId> {
-        let [reads, writes] = &self.hedge_queues;
-        let heads = [reads.front(), writes.front(), self.deadlines.first()];
-        let first = *heads.into_iter().flatten().min()?;
-        if first.0 > now_ms {
+        let [read_timers, write_timers] = &self.hedge_queues;
+        let heads = [read_timers.front(), write_timers.front(), self.deadlines.first()];
+        let earliest_timer = *heads.into_iter().flatten().min()?;
+        if earliest_timer.0 > now_ms {
             return None;
         }
-        match self.hedge_queues.iter_mut().find(|queue| queue.front() == Some(&first)) {
+        match self.hedge_queues.iter_mut().find(|queue| queue.front() == Some(&earliest_timer)) {
             Some(queue) => queue.pop_front(),
             None => self.deadlines.pop_first(),
         };
-        Some(first.1)
+        Some(earliest_timer.1)
     }
 }
 

@@ -23,9 +23,11 @@ impl ItemCoordinator {
         else {
             return false;
         };
-        let (planned, _) = plan_write(Row::default(), &client_write, &io.mint_params());
-        let request =
-            ModuleRequest { validate_only: true, ..pending.module_request(module, &planned.set) };
+        let (planned_row, _) = plan_write(Row::default(), &client_write, &io.mint_params());
+        let request = ModuleRequest {
+            validate_only: true,
+            ..pending.module_request(module, &planned_row.set)
+        };
         pending.is_validated = true;
         pending.start_job(RequestStage::ValidatingValue);
         io.run_module(Job::CoordinatorModuleCall(id), request);

@@ -46,7 +46,7 @@ impl ItemCoordinator {
         for replica_set in &mut replica_sets {
             fallbacks.extend(replica_set.split_off(n.min(replica_set.len())));
         }
-        let (put, local_hints) = QuorumWrite::new(
+        let (quorum_write, local_hints) = QuorumWrite::new(
             &replica_sets,
             fallbacks,
             w,
@@ -55,7 +55,7 @@ impl ItemCoordinator {
             |node| io.cluster.is_up(node),
         );
         if let Some(pending) = self.requests.get_mut(&id) {
-            pending.quorum_write = Some(Box::new(put));
+            pending.quorum_write = Some(Box::new(quorum_write));
             pending.local_hints = local_hints;
         }
         true
@@ -86,8 +86,8 @@ impl ItemCoordinator {
         io.store(Job::CoordinatorWrite(id), request);
     }
 
-    /// Merges a restored item into the local row. Its versions already have dots, so none is
-    /// minted.
+    /// Merges an item restored from a backup into the local row. The item's siblings already have
+    /// dots (write ids), so no new dot is minted.
     pub(super) fn start_restore(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         if !self.plan_replication(io, id) {
             return;
@@ -119,10 +119,10 @@ impl ItemCoordinator {
             Err(error) => return self.fail_write(io, id, error),
         };
         match (outcome, std::mem::replace(&mut pending.stage, RequestStage::AwaitingReplicas)) {
-            (MutationOutcome::Written(written), RequestStage::WritingLocally) => {
-                let context = pending.response_context(&written);
+            (MutationOutcome::Written(applied_write), RequestStage::WritingLocally) => {
+                let context = pending.response_context(&applied_write);
                 pending.success_response = Some(Response::Written { context });
-                self.replicate(io, id, written.delta);
+                self.replicate(io, id, applied_write.delta);
             }
             (MutationOutcome::NeedsMerge(row), RequestStage::WritingLocally) => {
                 self.merge_for_write(io, id, row)
@@ -137,8 +137,8 @@ impl ItemCoordinator {
                 let rejection = Rejection::TooManySiblings { siblings: siblings as u32 };
                 self.reject(io, id, rejection);
             }
-            (MutationOutcome::Replaced, RequestStage::StoringMerge { written, row }) => {
-                let context = pending.response_context(&written);
+            (MutationOutcome::Replaced, RequestStage::StoringMerge { applied_write, row }) => {
+                let context = pending.response_context(&applied_write);
                 pending.success_response = Some(Response::Written { context });
                 self.replicate(io, id, row.set);
             }
@@ -187,8 +187,8 @@ impl ItemCoordinator {
                     let Some(set) = pending.delta.clone() else {
                         continue;
                     };
-                    let write = |id| Message::Write { id, partition, key, set, hint_for };
-                    self.send_rpc(io, node, PendingRpc::Write(id), id, write);
+                    let build_message = |id| Message::Write { id, partition, key, set, hint_for };
+                    self.send_rpc(io, node, PendingRpc::Write(id), id, build_message);
                 }
                 PutAction::StoreLocalHint { primary } => {
                     let Some(set) = pending.delta.clone() else {
@@ -239,7 +239,7 @@ impl ItemCoordinator {
         match response {
             Ok(()) => {
                 self.clear_pending_rpc(request_id, id);
-                self.step_quorum_write(io, request_id, |put| put.on_ack(from));
+                self.step_quorum_write(io, request_id, |quorum_write| quorum_write.on_ack(from));
             }
             Err(_) => self.on_write_lost(io, request_id, id, from),
         }
@@ -254,7 +254,7 @@ impl ItemCoordinator {
         node: NodeId,
     ) {
         self.clear_pending_rpc(request_id, id);
-        self.step_quorum_write(io, request_id, |put| put.on_failure(node));
+        self.step_quorum_write(io, request_id, |quorum_write| quorum_write.on_failure(node));
     }
 
     pub(super) fn step_quorum_write(
@@ -263,10 +263,10 @@ impl ItemCoordinator {
         id: PendingRequestId,
         step: impl FnOnce(&mut QuorumWrite) -> Vec<PutAction>,
     ) {
-        if let Some(put) =
+        if let Some(quorum_write) =
             self.requests.get_mut(&id).and_then(|pending| pending.quorum_write.as_mut())
         {
-            let actions = step(put);
+            let actions = step(quorum_write);
             self.execute_write_actions(io, id, actions);
         }
     }
@@ -354,18 +354,19 @@ impl PendingRequest {
         }
     }
 
-    /// Returns the client's context plus its own write. It must never cover a concurrent sibling.
-    fn response_context(&self, written: &AppliedWrite) -> Context {
+    /// Returns the causal context for a write's response: the client's context plus this write. The
+    /// result must never cover a concurrent sibling.
+    fn response_context(&self, applied_write: &AppliedWrite) -> Context {
         let mut context = self.client_context();
-        let AppliedWrite { dot, delta } = written;
+        let AppliedWrite { dot, delta } = applied_write;
         for covered_dot in
             [Some(*dot), self.item.idempotency.map(IdempotencyRecord::dot)].into_iter().flatten()
         {
             context.add(covered_dot, delta.context().last_write_us(covered_dot.actor));
         }
         if is_planted(PlantedBug::TokenCoversUnseen) {
-            for counter in 1..written.dot.counter {
-                let actor = written.dot.actor;
+            for counter in 1..applied_write.dot.counter {
+                let actor = applied_write.dot.actor;
                 context.add(kinfold_causality::dot::Dot { actor, counter }, 0);
             }
         }
@@ -373,7 +374,8 @@ impl PendingRequest {
     }
 }
 
-/// Merges `set` into the local row, after which it is replicated.
+/// Submits a store request that merges `set` into the local row. `set` is replicated once that
+/// request completes.
 pub(super) fn sync_local_row(
     io: &mut Io<'_>,
     id: PendingRequestId,

@@ -27,7 +27,7 @@ impl Machine {
         self.cluster.tables()
     }
 
-    /// Returns the time of the last step.
+    /// Returns the clock reading that the state machine last received from its runtime.
     pub fn now(&self) -> Now {
         self.node_state.now
     }
@@ -75,8 +75,8 @@ impl Machine {
         self.cluster.read_ring()
     }
 
-    /// Returns the rings that writes must reach, newest layout first. An item is not misplaced on a
-    /// primary of any of them.
+    /// Returns the rings that writes must reach, newest layout first. A node keeps an item as long
+    /// as any of these rings makes the node a primary for the item.
     pub fn write_rings(&self) -> &[Arc<Ring>] {
         self.cluster.write_rings()
     }
@@ -104,8 +104,8 @@ impl Machine {
     pub fn peer_report(&self, name: &str) -> PeerReport {
         let mut report = self.cluster.peer_report(name);
         if self.has_strict_groups() {
-            // A node with Raft groups must not join another cluster, which would lose acknowledged
-            // writes.
+            // Report no seeds to join: a node with Raft groups would lose acknowledged writes by
+            // joining another cluster.
             report.would_join.clear();
         }
         report
@@ -147,18 +147,22 @@ impl Machine {
 
     /// Returns a snapshot of the node's counters and gauges.
     pub fn counters(&self) -> Counters {
-        let (expired_waiting, oldest_expiry_us) = self.expired_items.backlog();
+        let (expiry_backlog, oldest_expiry_us) = self.expired_items.backlog();
         let lag_us = oldest_expiry_us.map_or(0, |oldest_expiry_us| {
             self.cluster_time_us(self.node_state.now).saturating_sub(oldest_expiry_us)
         });
         let now_ms = self.node_state.now.monotonic_ms;
-        let compared_ms_ago = now_ms.saturating_sub(self.node_state.counters.last_compared_ms);
+        let comparison_age_ms = now_ms.saturating_sub(self.node_state.counters.last_compared_ms);
         Counters {
-            expiry_backlog: expired_waiting as u64,
+            expiry_backlog: expiry_backlog as u64,
             expiry_lag_s: lag_us / 1_000_000,
             hints_held: self.hints.total(),
             hints_waiting_s: self.hints.backlog_age_ms(self.node_state.now) / 1_000,
-            anti_entropy_age_s: if self.has_replica_peers() { compared_ms_ago / 1_000 } else { 0 },
+            anti_entropy_age_s: if self.has_replica_peers() {
+                comparison_age_ms / 1_000
+            } else {
+                0
+            },
             requests_in_flight: self.coordinator.len() as u64,
             strict_rows_differing: self.strict.rows_differing(),
             groups_without_leader: self.strict.leaderless_group_count(),
@@ -166,24 +170,28 @@ impl Machine {
         }
     }
 
-    /// Returns whether this node shares a partition with another primary. Usually returns within
-    /// the first few partitions.
+    /// Returns whether this node is a primary of any partition that also has another primary.
     fn has_replica_peers(&self) -> bool {
         let (Some(ring), me) = (self.cluster.ring(), self.cluster.membership.me().node) else {
             return false;
         };
-        let classes = self.cluster.replication_classes();
+        let replication_factors = self.cluster.replication_factors();
         let mut partitions = (0..ring.layout().partitions()).map(Partition);
         partitions.any(|partition| {
-            let mut replica_sets = classes.iter().map(|class| primaries(ring, partition, *class));
+            let mut replica_sets = replication_factors
+                .iter()
+                .map(|replication_factor| primaries(ring, partition, *replication_factor));
             replica_sets.any(|primaries| primaries.len() > 1 && primaries.contains(&me))
         })
     }
 
     /// Returns the number of client, forwarded and operator requests that await a response.
     pub fn pending_request_count(&self) -> usize {
-        let strict = self.strict.pending_count();
-        self.publisher.len() + self.scans.len() + self.coordinator.pending_count() + strict
+        let strict_request_count = self.strict.pending_count();
+        self.publisher.len()
+            + self.scans.len()
+            + self.coordinator.pending_count()
+            + strict_request_count
     }
 
     /// Returns the settings for anti-entropy and other background repair.
@@ -198,8 +206,8 @@ impl Machine {
     }
 
     /// Returns the throttling delay after restoring this many items, in milliseconds.
-    pub fn restore_delay_ms(&self, items: usize) -> u64 {
-        self.node_state.budget.restore_delay_ms(items)
+    pub fn restore_delay_ms(&self, item_count: usize) -> u64 {
+        self.node_state.budget.restore_delay_ms(item_count)
     }
 
     /// Sets the authentication status that this node gossips.
@@ -207,15 +215,15 @@ impl Machine {
         self.cluster.membership.set_security_status(status);
     }
 
-    /// Prevents this node from participating in the cluster because of `fault`. Call before the
-    /// first step.
+    /// Prevents this node from participating in the cluster because of `fault`. Must be called
+    /// before the first [`Machine::step`].
     pub fn exclude_from_cluster(&mut self, fault: MembershipFault) {
         self.cluster.membership.deny_admission(fault);
     }
 
-    /// Loads the persisted Raft state. Call before the first step.
-    pub fn load_raft_state(&mut self, stored: StoredNode) -> Vec<Effect> {
-        self.strict.load(io!(self), stored);
+    /// Loads the persisted Raft state. Must be called before the first [`Machine::step`].
+    pub fn load_raft_state(&mut self, stored_state: StoredNode) -> Vec<Effect> {
+        self.strict.load(io!(self), stored_state);
         self.dispatch_internal_events();
         std::mem::take(&mut self.node_state.effects)
     }
@@ -250,8 +258,8 @@ impl Machine {
 
     /// Returns the under-replicated partitions that a status query found, or `None` while it is
     /// running.
-    pub fn strict_status_result(&self, query: u64) -> Option<&[UnderReplicated]> {
-        self.strict.status_result(query)
+    pub fn strict_status_result(&self, query_id: u64) -> Option<&[UnderReplicated]> {
+        self.strict.status_result(query_id)
     }
 
     /// Starts a forced reconfiguration of the Raft groups that lost their quorum with `lost_nodes`.
@@ -318,8 +326,8 @@ impl Machine {
         change: impl FnOnce(&mut Membership) -> (T, Vec<MembershipEffect>),
     ) -> (T, Vec<Effect>) {
         self.node_state.now = now;
-        let (result, gossip) = change(&mut self.cluster.membership);
-        self.execute_gossip_effects(gossip);
+        let (result, gossip_effects) = change(&mut self.cluster.membership);
+        self.execute_gossip_effects(gossip_effects);
         self.dispatch_internal_events();
         (result, std::mem::take(&mut self.node_state.effects))
     }

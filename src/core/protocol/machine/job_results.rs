@@ -66,7 +66,8 @@ impl Machine {
             Job::PeerWrite { from, id, partition, hint_for } => {
                 peers::on_write_finished(io!(self), (from, id), partition, hint_for, reply)
             }
-            // No retry is needed: the next scrub finds any rows that remain.
+            // Ignore the result, even a failure: the next scrub of the partition finds any rows
+            // that remain.
             Job::LocalReadRepair | Job::DeleteCorruptRows | Job::PurgeDroppedTables => {}
             Job::BuildMerkleTree(partition) => {
                 if let Ok(StoreReply::Leaves { leaves, .. }) = &reply {
@@ -87,9 +88,9 @@ impl Machine {
             }
             Job::IngestRow(source) => self.ingest.on_stored(io!(self), source, reply),
             Job::ServePeerRequest(id) => self.peer_requests.on_store_reply(io!(self), id, reply),
-            Job::ExpiryBatch(batch) => self.expired_items.on_rows(io!(self), batch, reply),
-            Job::MisplacedHandoff(step) => {
-                self.misplaced_handoff.on_store_reply(io!(self), step, reply)
+            Job::ExpiryBatch(batch_id) => self.expired_items.on_rows(io!(self), batch_id, reply),
+            Job::MisplacedHandoff(step_id) => {
+                self.misplaced_handoff.on_store_reply(io!(self), step_id, reply)
             }
             Job::HintBatch(target) => {
                 self.hints.on_batch_loaded(io!(self), target, reply.map(StoreReply::into_payload))
@@ -99,8 +100,8 @@ impl Machine {
             Job::Lease if reply.is_err() => self.heartbeat_lease.on_failed(),
             Job::PersistMembership { revision } if reply.is_ok() => {
                 let now_ms = self.node_state.now.monotonic_ms;
-                let gossip = self.cluster.membership.on_persisted(revision, now_ms);
-                self.execute_gossip_effects(gossip);
+                let gossip_effects = self.cluster.membership.on_persisted(revision, now_ms);
+                self.execute_gossip_effects(gossip_effects);
                 self.with_publisher(|publisher, ctx| publisher.on_durable(ctx, revision));
             }
             Job::SetChangeRetention => {
@@ -121,7 +122,7 @@ impl Machine {
 
     fn on_leaf_change(&mut self, change: &LeafChange) {
         self.tree_builder.on_change(io!(self), change);
-        if change.repaired {
+        if change.replaced_corrupt_row {
             self.node_state.counters.trees_corrected += 1;
             self.hints.on_row_repaired();
         }

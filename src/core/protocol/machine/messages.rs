@@ -21,7 +21,8 @@ impl Machine {
         self.handle_liveness_changes();
         match message {
             Message::Read { id, partition, key, hash_only, idempotency } => {
-                // Restores do not read, so a replica read always indicates client load.
+                // Count a replica read as client load. Unlike a replica write, a read never comes
+                // from a backup restore.
                 self.node_state.budget.on_client_request();
                 let job = Job::PeerRead { from, id, partition };
                 let request = StoreRequest::read(partition, key, idempotency, hash_only);
@@ -40,8 +41,8 @@ impl Machine {
                 Some(PendingRpc::Write(request_id)) => {
                     self.coordinator.on_write_response(io!(self), request_id, id, from, response);
                 }
-                Some(PendingRpc::Hint(delivered)) => {
-                    self.hints.on_response(io!(self), from, delivered, response);
+                Some(PendingRpc::Hint(delivered_hint)) => {
+                    self.hints.on_response(io!(self), from, delivered_hint, response);
                 }
                 _ => {}
             },
@@ -66,7 +67,9 @@ impl Machine {
             Message::GossipSummary(summary) => {
                 self.on_gossip_message(from, GossipMessage::Digest(summary));
             }
-            Message::GossipUpdate(news) => self.on_gossip_message(from, GossipMessage::Delta(news)),
+            Message::GossipUpdate(delta) => {
+                self.on_gossip_message(from, GossipMessage::Delta(delta))
+            }
             Message::FetchModule { digest } => {
                 if let Some(address) = self.cluster.membership.address(from).cloned() {
                     self.node_state.effects.push(Effect::ServeModule { to: from, address, digest });
@@ -97,8 +100,9 @@ impl Machine {
             Message::RateLimitUsage { usage, .. } => {
                 self.node_state.effects.push(Effect::RemoteUsage { usage })
             }
-            // If the peer failed to decode a response, `id` is one of its own. Ids start at random
-            // values, so it matches no local request.
+            // Fail the pending request that the peer could not decode. If the undecodable message
+            // was a response, the peer chose `id`, which matches no local request because ids start
+            // at random values.
             Message::UnsupportedMessage { id, reason, .. } => {
                 if self.node_state.pending_rpc_target(id) == Some(from) {
                     self.node_state.effects.push(Effect::ReportFault { text: reason });
@@ -123,7 +127,7 @@ impl Machine {
         if self.node_state.pending_rpc_target(id) != Some(from) {
             return None;
         }
-        self.node_state.take_pending_rpc(id).map(|(_, pending)| pending)
+        self.node_state.take_pending_rpc(id).map(|(_, pending_rpc)| pending_rpc)
     }
 
     /// Dispatches a generic peer request or response, including those that this node sends to
@@ -144,10 +148,10 @@ impl Machine {
     ///
     /// `undelivered` means that the request was never sent, so it had no effect.
     pub(super) fn on_lost(&mut self, id: MessageId, undelivered: bool) {
-        let Some((node, pending)) = self.node_state.take_pending_rpc(id) else {
+        let Some((node, pending_rpc)) = self.node_state.take_pending_rpc(id) else {
             return;
         };
-        match pending {
+        match pending_rpc {
             PendingRpc::Read(request_id) => {
                 self.coordinator.on_read_lost(io!(self), request_id, id, node)
             }
@@ -157,7 +161,7 @@ impl Machine {
             PendingRpc::Forward(request_id) => {
                 self.coordinator.on_forward_lost(io!(self), request_id, id, undelivered);
             }
-            PendingRpc::Hint(delivered) => self.hints.on_lost(node, &delivered),
+            PendingRpc::Hint(delivered_hint) => self.hints.on_lost(node, &delivered_hint),
             PendingRpc::ReadRepair => {}
             PendingRpc::PeerRequest(caller) => caller.deliver_response(self, (node, id), None),
         }
@@ -166,8 +170,8 @@ impl Machine {
     fn on_gossip_message(&mut self, from: NodeId, message: GossipMessage) {
         let now = self.node_state.now;
         let membership = &mut self.cluster.membership;
-        let gossip = membership.on_message(from, message, now.monotonic_ms, now.wall_us);
-        self.execute_gossip_effects(gossip);
+        let gossip_effects = membership.on_message(from, message, now.monotonic_ms, now.wall_us);
+        self.execute_gossip_effects(gossip_effects);
         self.coordinator.resume_deferred(io!(self));
     }
 

@@ -188,8 +188,8 @@ fn in_flight_bytes_are_bounded_and_released() {
     let mut node = TestNode::new();
     node.put(1, MAX_IN_FLIGHT_BYTES - 10);
     node.put(2, 11);
-    let rejected = Response::Rejected(Rejection::Overloaded);
-    assert_eq!(node.responses, [(RequestId(2), rejected)]);
+    let overloaded_response = Response::Rejected(Rejection::Overloaded);
+    assert_eq!(node.responses, [(RequestId(2), overloaded_response)]);
     node.put(3, 10);
     assert_eq!((node.responses.len(), node.pending_writes.len()), (1, 2));
     node.fail_next_write();
@@ -344,7 +344,7 @@ fn legacy_record_without_module_history_decodes() {
 }
 
 /// Builds a get request for one item of table `t`.
-fn get_request(node: &TestNode, partition: Partition) -> ItemRequest {
+fn build_get_request(node: &TestNode, partition: Partition) -> ItemRequest {
     let table = node.machine.tables()["t"].id;
     ItemRequest {
         table,
@@ -364,7 +364,7 @@ fn get_request(node: &TestNode, partition: Partition) -> ItemRequest {
 fn peer_requests_for_a_nonexistent_partition_do_not_reach_the_store() {
     let mut node = TestNode::new();
     let (id, partition) = (MessageId(1), Partition(8));
-    let item = Box::new(get_request(&node, partition));
+    let item = Box::new(build_get_request(&node, partition));
     let key = item.key.clone();
     for message in [
         Message::Forward { id, item },
@@ -394,18 +394,19 @@ fn response_from_another_node_leaves_the_request_pending() {
 #[test]
 fn frames_that_would_overflow_are_rejected() {
     use crate::format::{NEWEST, frame};
-    let decodes = |message: Message| {
+    let is_decodable = |message: Message| {
         let mut bytes = bytes::BytesMut::new();
         frame::encode(&message, NEWEST, &mut bytes).expect("the message is small");
         frame::decode_one(&bytes, NEWEST).is_ok()
     };
-    let (id, read) = (MessageId(1), get_request(&TestNode::new(), Partition(0)));
+    let (id, read) = (MessageId(1), build_get_request(&TestNode::new(), Partition(0)));
     for (number, is_valid) in [(1_000, true), (u64::MAX, false)] {
         let item = Box::new(ItemRequest { timeout_ms: number, ..read.clone() });
-        assert_eq!(decodes(Message::Forward { id, item }), is_valid);
-        // The sender's clock is the third field of a strict message; the others stay empty.
+        assert_eq!(is_decodable(Message::Forward { id, item }), is_valid);
+        // Encode a strict table message by hand, with `number` as the sender's clock (the third
+        // field) and all other fields empty.
         let bytes = postcard::to_stdvec(&(0, 0, number, [0_u8; 10])).expect("numbers encode");
         let message = postcard::from_bytes(&bytes).expect("the message decodes");
-        assert_eq!(decodes(Message::Strict { id, message }), is_valid);
+        assert_eq!(is_decodable(Message::Strict { id, message }), is_valid);
     }
 }

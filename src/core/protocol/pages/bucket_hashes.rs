@@ -51,15 +51,15 @@ impl BucketHashQueries {
         request: RequestId,
         params: &BucketHashRequest,
     ) {
-        let class = io.cluster.replication_class_of(params.table);
+        let replication_factor = io.cluster.replication_factor_of(params.table);
         let preference = io.cluster.read_ring().map_or(&[][..], |ring| {
             let partition_exists = params.partition.0 < ring.layout().partitions();
             if partition_exists { ring.preference(params.partition) } else { &[] }
         });
-        let primaries = &preference[..preference.len().min(usize::from(class))];
+        let primaries = &preference[..preference.len().min(usize::from(replication_factor))];
         let can_serve =
             primaries.contains(&io.me) && io.cluster.has_complete_replica(params.partition);
-        let hashes = trees.buckets(params.partition, class).filter(|_| can_serve);
+        let hashes = trees.buckets(params.partition, replication_factor).filter(|_| can_serve);
         let Some(hashes) = hashes.filter(|_| self.0.len() < MAX_CONCURRENT_QUERIES) else {
             let reason = "no checksums are available for this partition; read its items".to_owned();
             return respond(io, request, Err(Rejection::NotReady(reason)));
@@ -74,7 +74,7 @@ impl BucketHashQueries {
             let rejection = Rejection::quorum_unmet(params.r, peers.len() as u32 + 1, false);
             return respond(io, request, Err(rejection));
         }
-        let nodes: Vec<(u32, Vec<MerkleHash>)> = hashes
+        let tree_nodes: Vec<(u32, Vec<MerkleHash>)> = hashes
             .chunks(FANOUT as usize)
             .zip(0..)
             .map(|(children, index)| (index, children.to_vec()))
@@ -82,10 +82,10 @@ impl BucketHashQueries {
         let query_id = io.next_id();
         let mut pending_responses = 0;
         for node in peers {
-            for chunk in nodes.chunks(MAX_BRANCHES_PER_MESSAGE) {
+            for chunk in tree_nodes.chunks(MAX_BRANCHES_PER_MESSAGE) {
                 let params = AntiEntropyRequest::CompareBranches {
                     partition: params.partition,
-                    class,
+                    class: replication_factor,
                     level: trees.depth() - 1,
                     nodes: chunk.to_vec(),
                 };
@@ -111,8 +111,8 @@ impl BucketHashQueries {
             return;
         };
         match response {
-            Ok(AntiEntropyResponse::DifferingBranches(differing)) => {
-                query.divergent_buckets.extend(differing);
+            Ok(AntiEntropyResponse::DifferingBranches(differing_buckets)) => {
+                query.divergent_buckets.extend(differing_buckets);
                 query.pending_responses -= 1;
                 self.finish_if_complete(io, query_id);
             }
@@ -131,9 +131,10 @@ impl BucketHashQueries {
     /// Fails queries whose deadline has passed.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        let timed_out = self.0.iter().filter(|(_, query)| now_ms >= query.deadline_ms);
-        let timed_out: Vec<u64> = timed_out.map(|(query_id, _)| *query_id).collect();
-        for query_id in timed_out {
+        let timed_out_queries = self.0.iter().filter(|(_, query)| now_ms >= query.deadline_ms);
+        let timed_out_queries: Vec<u64> =
+            timed_out_queries.map(|(query_id, _)| *query_id).collect();
+        for query_id in timed_out_queries {
             self.on_lost(io, query_id);
         }
     }
@@ -214,18 +215,18 @@ mod tests {
         trees.set_partitions(1);
         trees.mark_built(Partition(0));
         let key = ItemKey::new(TableId(1), b"a", None);
-        let before = trees.buckets(Partition(0), 3).expect("known");
+        let old_hashes = trees.buckets(Partition(0), 3).expect("known");
         let change = LeafChange {
             partition: Partition(0),
             key,
-            before: None,
-            after: Some(StateHash([1; 16])),
-            repaired: false,
+            old_hash: None,
+            new_hash: Some(StateHash([1; 16])),
+            replaced_corrupt_row: false,
             log_entry: None,
         };
         trees.on_change(&change, 3);
-        let after = trees.buckets(Partition(0), 3).expect("known");
-        let differing = before.iter().zip(&after).filter(|(old, new)| old != new);
-        assert_eq!(differing.count(), 1);
+        let new_hashes = trees.buckets(Partition(0), 3).expect("known");
+        let differing_buckets = old_hashes.iter().zip(&new_hashes).filter(|(old, new)| old != new);
+        assert_eq!(differing_buckets.count(), 1);
     }
 }

@@ -42,8 +42,8 @@ const MAX_PAGE_BYTES: usize = 4 << 20;
 const MAX_PAGE_MS: u64 = 1_000;
 /// Time limit for merging the siblings of all items on a page.
 const MERGE_TIMEOUT_MS: u64 = 5_000;
-/// How long to retry primaries that are not ready. A primary enables its change log shortly after
-/// it starts or learns of the setting.
+/// How long a change feed request retries primaries that are not ready. A primary enables its
+/// change log shortly after starting, or after learning that the table has a change feed.
 const RETRY_TIMEOUT_MS: u64 = 3_000;
 /// Delay between retries when no primary is ready.
 const RETRY_INTERVAL_MS: u64 = 100;
@@ -52,21 +52,21 @@ const POLL_INTERVAL_MS: u64 = 100;
 /// Time after which an unanswered poll is retried.
 const POLL_TIMEOUT_MS: u64 = 2_000;
 
-/// The partitions that a consumer reads from one node.
+/// The partitions that a change feed consumer reads from one node.
 #[derive(Clone, Debug)]
 struct FeedSource {
     node: NodeId,
     partitions: PartitionSet,
     start: ChangeLogStart,
     /// When the consumer was last caught up on these partitions.
-    caught_up: CatchUpPoint,
+    catch_up_point: CatchUpPoint,
     /// Whether the consumer has reached the end of this node's change log.
-    done: bool,
+    is_fully_read: bool,
 }
 
 /// The processing stage of a change feed request.
 enum ConsumerStage {
-    /// A fetch from the first source is in flight or queued.
+    /// A change log read for the first entry of `FeedConsumer::sources` is in flight or queued.
     Fetching,
     /// No primary was available, and the fetch will be retried.
     Backoff,
@@ -79,7 +79,7 @@ struct FeedConsumer {
     params: ChangeFeedRequest,
     table: Arc<Table>,
     subscribed_at_us: u64,
-    /// The sources, in read order.
+    /// The nodes and partitions whose change logs this consumer reads, in read order.
     sources: VecDeque<FeedSource>,
     /// Primaries that failed or rejected a fetch for this page.
     failed_nodes: BTreeSet<NodeId>,
@@ -88,7 +88,7 @@ struct FeedConsumer {
     bytes: usize,
     stage: ConsumerStage,
     /// The time and layout version at which the current fetch started.
-    fetch_started: CatchUpPoint,
+    fetch_start_point: CatchUpPoint,
     started_ms: u64,
     /// When the current backoff, long poll or merge times out.
     due_ms: u64,
@@ -131,12 +131,13 @@ impl ChangeFeedCoordinator {
             let ring = io.cluster.read_ring();
             let partitions = ring.map_or(0, |ring| ring.layout().partitions());
             VecDeque::from([FeedSource {
-                // A placeholder, so that the failover logic selects the primaries.
+                // Use a placeholder node id, so that `select_source` assigns the partitions to real
+                // primaries.
                 node: NodeId::UNSPECIFIED,
                 partitions: (0..partitions).map(Partition).collect(),
                 start,
-                caught_up: now,
-                done: false,
+                catch_up_point: now,
+                is_fully_read: false,
             }])
         };
         let (subscribed_at_us, sources) = match &params.start {
@@ -149,8 +150,8 @@ impl ChangeFeedCoordinator {
                         node: cursor_sources.node,
                         partitions: cursor_sources.partitions,
                         start: ChangeLogStart::After(cursor_sources.position),
-                        caught_up: cursor_sources.caught_up,
-                        done: false,
+                        catch_up_point: cursor_sources.caught_up,
+                        is_fully_read: false,
                     })
                     .collect();
                 (cursor.subscribed_at_us, sources)
@@ -167,7 +168,7 @@ impl ChangeFeedCoordinator {
             rows: Vec::new(),
             bytes: 0,
             stage: ConsumerStage::LongPolling,
-            fetch_started: now,
+            fetch_start_point: now,
             started_ms: now_ms,
             due_ms: u64::MAX,
             params,
@@ -182,13 +183,14 @@ impl ChangeFeedCoordinator {
             return;
         };
         let now_ms = io.now.monotonic_ms;
-        // A consumer that starts from now needs a log position from every source first.
+        // Do not treat the item limit as reached until every source has reported a log position,
+        // which the cursor of a consumer that starts from now needs.
         let has_positions =
             consumer.sources.iter().all(|source| source.start != ChangeLogStart::Now);
         let is_full = consumer.rows.len() >= consumer.params.limit as usize && has_positions
             || consumer.bytes >= MAX_PAGE_BYTES
             || !consumer.rows.is_empty() && now_ms >= consumer.started_ms + MAX_PAGE_MS;
-        let all_done = consumer.sources.iter().all(|source| source.done);
+        let all_done = consumer.sources.iter().all(|source| source.is_fully_read);
         if all_done
             && consumer.rows.is_empty()
             && consumer.params.wait_ms > 0
@@ -204,11 +206,11 @@ impl ChangeFeedCoordinator {
         if is_full || all_done {
             return self.render_page(io, consumer_id);
         }
-        while consumer.sources.front().is_some_and(|source| source.done) {
+        while consumer.sources.front().is_some_and(|source| source.is_fully_read) {
             consumer.sources.rotate_left(1);
         }
-        let class = io.cluster.replication_class_of(consumer.params.table);
-        if let Err(rejection) = consumer.select_source(io, class) {
+        let replication_factor = io.cluster.replication_factor_of(consumer.params.table);
+        if let Err(rejection) = consumer.select_source(io, replication_factor) {
             if has_positions && !consumer.rows.is_empty() {
                 // Return the changes fetched so far. The next page retries the failed source.
                 return self.render_page(io, consumer_id);
@@ -225,10 +227,10 @@ impl ChangeFeedCoordinator {
         let Some(source) = consumer.sources.front() else {
             return self.render_page(io, consumer_id);
         };
-        consumer.fetch_started = current_catch_up_point(io);
+        consumer.fetch_start_point = current_catch_up_point(io);
         let retention_ms = consumer.table.definition.changes.unwrap_or_default();
         let Some(is_within_retention) =
-            source.caught_up.is_within_retention(consumer.fetch_started, retention_ms)
+            source.catch_up_point.is_within_retention(consumer.fetch_start_point, retention_ms)
         else {
             return self.finish(io, consumer_id, Err(Rejection::CursorExpired));
         };
@@ -272,8 +274,9 @@ impl ChangeFeedCoordinator {
         for (index, consumer_id) in consumer_ids.into_iter().enumerate() {
             if let Some(consumer) = self.consumers.get_mut(&consumer_id) {
                 match &response {
-                    // This consumer subscribed later than the one that started the fetch, so its
-                    // own fetch may succeed.
+                    // Ignore `CursorExpired` from a shared fetch and fetch again: this consumer
+                    // subscribed later than the fetch's initiator, so a fetch of its own may
+                    // succeed.
                     Err(Rejection::CursorExpired)
                         if consumer.subscribed_at_us != subscribed_at_us => {}
                     Err(rejection) => consumer.on_rejected(from, rejection),
@@ -322,7 +325,7 @@ impl ChangeFeedCoordinator {
         if renderer.submit_merges(io, |index| Job::ChangeFeedMerge(consumer_id, index)) {
             let changes = ChangeFeedPage {
                 items: renderer.take_items(),
-                has_more: consumer.sources.iter().any(|source| !source.done),
+                has_more: consumer.sources.iter().any(|source| !source.is_fully_read),
                 cursor: consumer.cursor(),
             };
             self.finish(io, consumer_id, Ok(changes));
@@ -364,18 +367,18 @@ impl ChangeFeedCoordinator {
         }
         if io.draining {
             // End long polls early, so that consumers reconnect to another node.
-            let waiting = self.consumers.values_mut();
-            let waiting =
-                waiting.filter(|consumer| matches!(consumer.stage, ConsumerStage::LongPolling));
-            waiting.for_each(|consumer| consumer.due_ms = 0);
+            let waiting_consumers = self.consumers.values_mut();
+            let waiting_consumers = waiting_consumers
+                .filter(|consumer| matches!(consumer.stage, ConsumerStage::LongPolling));
+            waiting_consumers.for_each(|consumer| consumer.due_ms = 0);
         }
         for (fetch_id, node) in self.fetcher.check_timeouts(io) {
             self.on_lost(io, fetch_id, node);
         }
         let now_ms = io.now.monotonic_ms;
-        let due = self.consumers.iter().filter(|(_, consumer)| now_ms >= consumer.due_ms);
-        let due: Vec<u64> = due.map(|(consumer_id, _)| *consumer_id).collect();
-        for consumer_id in due {
+        let due_consumers = self.consumers.iter().filter(|(_, consumer)| now_ms >= consumer.due_ms);
+        let due_consumers: Vec<u64> = due_consumers.map(|(consumer_id, _)| *consumer_id).collect();
+        for consumer_id in due_consumers {
             let Some(consumer) = self.consumers.get_mut(&consumer_id) else {
                 continue;
             };
@@ -395,10 +398,10 @@ impl ChangeFeedCoordinator {
     /// Polls the source nodes of all waiting consumers for new changes.
     fn poll(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        let waiting = self.consumers.values();
-        let waiting =
-            waiting.filter(|consumer| matches!(consumer.stage, ConsumerStage::LongPolling));
-        let targets: BTreeSet<(TableId, NodeId)> = waiting
+        let waiting_consumers = self.consumers.values();
+        let waiting_consumers = waiting_consumers
+            .filter(|consumer| matches!(consumer.stage, ConsumerStage::LongPolling));
+        let targets: BTreeSet<(TableId, NodeId)> = waiting_consumers
             .flat_map(|consumer| {
                 let nodes = consumer.sources.iter().map(|source| source.node);
                 nodes.map(|node| (consumer.params.table, node))
@@ -439,15 +442,15 @@ impl ChangeFeedCoordinator {
         poll.due_ms = io.now.monotonic_ms + pause_ms;
         let position =
             response.ok().map(|response| (response.position.log_id, response.position.sequences));
-        // The first response also wakes consumers, since a change may have followed their last
-        // fetch.
+        // Wake the consumers on the first poll response too, since a change may have been logged
+        // after their last fetch.
         if position.is_none() || poll.last_position != position {
             poll.last_position = position;
             self.wake(io, table, node);
         }
     }
 
-    /// Restarts the fetch for all consumers that wait for this table on this node.
+    /// Restarts the fetch for all consumers that long-poll `node` for changes to `table`.
     fn wake(&mut self, io: &mut Io<'_>, table: TableId, node: NodeId) {
         let is_waiting = |consumer: &FeedConsumer| {
             let mut sources = consumer.sources.iter();
@@ -455,14 +458,15 @@ impl ChangeFeedCoordinator {
                 consumer.params.table == table && sources.any(|source| source.node == node);
             matches!(consumer.stage, ConsumerStage::LongPolling) && reads_from_node
         };
-        let matching = self.consumers.iter().filter(|(_, consumer)| is_waiting(consumer));
-        let consumer_ids: Vec<u64> = matching.map(|(consumer_id, _)| *consumer_id).collect();
+        let waiting_consumers = self.consumers.iter().filter(|(_, consumer)| is_waiting(consumer));
+        let consumer_ids: Vec<u64> =
+            waiting_consumers.map(|(consumer_id, _)| *consumer_id).collect();
         for consumer_id in consumer_ids {
             if let Some(consumer) = self.consumers.get_mut(&consumer_id) {
                 consumer.failed_nodes.clear();
                 consumer.nodes_past_retention.clear();
                 for source in &mut consumer.sources {
-                    source.done &= source.node != node;
+                    source.is_fully_read &= source.node != node;
                 }
             }
             self.fetch_next(io, consumer_id);
@@ -471,18 +475,20 @@ impl ChangeFeedCoordinator {
 }
 
 impl FeedConsumer {
-    /// Adds a fetched batch to the page. If another consumer started the fetch, it may predate this
-    /// request, so the source is not marked as done.
+    /// Adds a fetched batch of changes to the page. A fetch started by another consumer may predate
+    /// this request, so such a batch does not mark the source as fully read.
     fn add_batch(&mut self, batch: ChangeBatch, is_own_fetch: bool) {
         for row in batch.rows {
             self.bytes += row.set.max_encoded_bytes();
             self.rows.push(row);
         }
         if let Some(source) = self.sources.front_mut() {
-            // A consumer that starts from now is caught up by definition.
-            source.done = batch.done && is_own_fetch || source.start == ChangeLogStart::Now;
-            if source.done {
-                source.caught_up = self.fetch_started;
+            // Always mark the source as fully read for `ChangeLogStart::Now`, which asks for no
+            // earlier changes.
+            source.is_fully_read =
+                batch.done && is_own_fetch || source.start == ChangeLogStart::Now;
+            if source.is_fully_read {
+                source.catch_up_point = self.fetch_start_point;
             }
             source.start = ChangeLogStart::After(batch.position);
         }
@@ -491,8 +497,8 @@ impl FeedConsumer {
     /// Records that a primary rejected the fetch.
     fn on_rejected(&mut self, node: NodeId, reason: &Rejection) {
         let has_position = |source: &FeedSource| matches!(source.start, ChangeLogStart::After(_));
-        // Without a position there is no cursor to expire: the primary has just not enabled its
-        // change log yet.
+        // Count `CursorExpired` as expiry only if the consumer sent a log position. Otherwise the
+        // rejection means that the primary has not enabled its change log yet.
         if *reason == Rejection::CursorExpired && self.sources.front().is_some_and(has_position) {
             self.nodes_past_retention.insert(node);
         }
@@ -505,20 +511,20 @@ impl FeedConsumer {
         for source in &self.sources {
             let position = match &source.start {
                 ChangeLogStart::After(position) => position,
-                // The default position matches no log, so the primary starts from its oldest
-                // change.
+                // Use the default position, which matches no change log, so that the primary starts
+                // from its oldest retained change.
                 ChangeLogStart::Start | ChangeLogStart::Now => &ChangeLogPosition::default(),
             };
-            let mergeable = cursor_sources.iter_mut().find(|other| {
-                other.node == source.node && source.done && {
+            let same_log_source = cursor_sources.iter_mut().find(|other| {
+                other.node == source.node && source.is_fully_read && {
                     let is_same_log = other.position.log_id == position.log_id;
                     is_same_log && other.position.sequences.len() == position.sequences.len()
                 }
             });
-            match mergeable {
+            match same_log_source {
                 // Combine sources on the same log, keeping the earlier position.
                 Some(other) => {
-                    other.caught_up = other.caught_up.min(source.caught_up);
+                    other.caught_up = other.caught_up.min(source.catch_up_point);
                     let partitions = other.partitions.iter().chain(source.partitions.iter());
                     other.partitions = partitions.collect();
                     let sequences = other.position.sequences.iter_mut().zip(&position.sequences);
@@ -528,16 +534,20 @@ impl FeedConsumer {
                     node: source.node,
                     partitions: source.partitions.clone(),
                     position: position.clone(),
-                    caught_up: source.caught_up,
+                    caught_up: source.catch_up_point,
                 }),
             }
         }
         ChangeFeedCursor { subscribed_at_us: self.subscribed_at_us, sources: cursor_sources }
     }
 
-    /// Ensures that the first source is a live primary of its partitions, and otherwise reassigns
-    /// them to other primaries.
-    fn select_source(&mut self, io: &Io<'_>, class: ReplicationFactor) -> Result<(), Rejection> {
+    /// Checks that the next node to read from is an available primary of its assigned partitions.
+    /// If not, reassigns those partitions to other primaries.
+    fn select_source(
+        &mut self,
+        io: &Io<'_>,
+        replication_factor: ReplicationFactor,
+    ) -> Result<(), Rejection> {
         let Some(ring) = io.cluster.read_ring() else {
             return Err(Rejection::NotReady("no layout is known yet".to_owned()));
         };
@@ -549,20 +559,21 @@ impl FeedConsumer {
             let is_responsive = node == io.me || !io.cluster.is_unresponsive(node, now_ms);
             is_responsive && !self.failed_nodes.contains(&node)
         };
-        let is_primary = |partition| primaries(ring, partition, class).contains(&source.node);
+        let is_primary =
+            |partition| primaries(ring, partition, replication_factor).contains(&source.node);
         if is_available(source.node) && source.partitions.iter().all(is_primary) {
             return Ok(());
         }
-        let mut by_node: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
+        let mut partitions_by_node: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
         for partition in source.partitions.iter() {
-            let primaries = primaries(ring, partition, class);
+            let primaries = primaries(ring, partition, replication_factor);
             let keeps_source = primaries.contains(&source.node) && is_available(source.node);
             // Prefer this node, then the next primary by id. Each consumer then uses few nodes, and
             // the load spreads across all primaries.
-            let next = primaries.iter().copied().filter(|node| is_available(*node));
-            let next = next.min_by_key(|node| node.0.wrapping_sub(io.me.0));
-            match next.filter(|_| !keeps_source).or(keeps_source.then_some(source.node)) {
-                Some(node) => by_node.entry(node).or_default().push(partition),
+            let next_primary = primaries.iter().copied().filter(|node| is_available(*node));
+            let next_primary = next_primary.min_by_key(|node| node.0.wrapping_sub(io.me.0));
+            match next_primary.filter(|_| !keeps_source).or(keeps_source.then_some(source.node)) {
+                Some(node) => partitions_by_node.entry(node).or_default().push(partition),
                 None if primaries.iter().all(|node| self.nodes_past_retention.contains(node)) => {
                     return Err(Rejection::CursorExpired);
                 }
@@ -573,21 +584,21 @@ impl FeedConsumer {
                 }
             }
         }
-        let from = match &source.start {
+        let log_start = match &source.start {
             ChangeLogStart::After(_) if is_planted(PlantedBug::FeedRestartsOnFailover) => {
                 ChangeLogStart::Start
             }
-            from => from.clone(),
+            log_start => log_start.clone(),
         };
-        let caught_up = source.caught_up;
+        let catch_up_point = source.catch_up_point;
         self.sources.pop_front();
-        for (node, partitions) in by_node {
+        for (node, partitions) in partitions_by_node {
             self.sources.push_front(FeedSource {
                 node,
                 partitions: partitions.into_iter().collect(),
-                start: from.clone(),
-                caught_up,
-                done: false,
+                start: log_start.clone(),
+                catch_up_point,
+                is_fully_read: false,
             });
         }
         Ok(())

@@ -54,15 +54,15 @@ struct PendingPage {
     pending_rpcs: Vec<MessageId>,
     /// The items collected so far, in scan order.
     items: Vec<JoinedRow>,
-    /// Includes tombstones and expired items.
+    /// Number of rows scanned for this page, including tombstones and expired items.
     rows_scanned: usize,
     bytes: u64,
     source_node: Option<NodeId>,
     started_ms: u64,
-    hedge_ms: u64,
+    hedge_at_ms: u64,
     deadline_ms: u64,
     /// The start of the next page, set once this page has been read.
-    next: Option<ScanPosition>,
+    next_position: Option<ScanPosition>,
     renderer: PageRenderer,
 }
 
@@ -100,7 +100,7 @@ impl ScanCoordinator {
         let page_id = io.next_id();
         let started_ms = io.now.monotonic_ms;
         let position = params.position.clone();
-        let pending = PendingPage {
+        let pending_page = PendingPage {
             request,
             table,
             range: remaining_range(&params, &position),
@@ -112,49 +112,50 @@ impl ScanCoordinator {
             bytes: 0,
             source_node: None,
             started_ms,
-            hedge_ms: u64::MAX,
+            hedge_at_ms: u64::MAX,
             deadline_ms: started_ms + params.timeout_ms.max(1),
-            next: None,
+            next_position: None,
             renderer: PageRenderer::default(),
             params,
         };
-        self.pages.insert(page_id, pending);
+        self.pages.insert(page_id, pending_page);
         self.start_range_read(io, page_id);
     }
 
     /// Starts a quorum range read at the current position, or completes the page if no partitions
     /// remain.
     fn start_range_read(&mut self, io: &mut Io<'_>, page_id: u64) {
-        let Some(pending) = self.pages.get_mut(&page_id) else {
+        let Some(pending_page) = self.pages.get_mut(&page_id) else {
             return;
         };
         let Some(ring) = io.cluster.read_ring() else {
             let rejection = Rejection::NotReady("no layout is known yet".to_owned());
             return self.finish(io, page_id, Err(rejection));
         };
-        if pending.position.partition > pending.params.last_partition
-            || pending.position.partition.0 >= ring.layout().partitions()
+        if pending_page.position.partition > pending_page.params.last_partition
+            || pending_page.position.partition.0 >= ring.layout().partitions()
         {
             return self.render_page(io, page_id, None);
         }
-        let preference = ring.preference(pending.position.partition);
-        let n = (pending.table.definition.n as usize).min(preference.len());
-        let (r, strict) = (pending.params.r as usize, pending.params.strict_quorum);
+        let preference = ring.preference(pending_page.position.partition);
+        let n = (pending_page.table.definition.n as usize).min(preference.len());
+        let (r, strict_quorum) =
+            (pending_page.params.r as usize, pending_page.params.strict_quorum);
         let is_up = |node| io.cluster.is_up(node);
-        let range_read = QuorumRangeRead::new(preference, n, r, strict, io.me, is_up);
-        pending.range_read =
-            Some(if pending.params.hash_only { range_read.hashes_only() } else { range_read });
-        pending.hedge_ms = io.now.monotonic_ms + HEDGE_DELAY_MS;
+        let range_read = QuorumRangeRead::new(preference, n, r, strict_quorum, io.me, is_up);
+        pending_page.range_read =
+            Some(if pending_page.params.hash_only { range_read.hashes_only() } else { range_read });
+        pending_page.hedge_at_ms = io.now.monotonic_ms + HEDGE_DELAY_MS;
         self.advance(io, page_id);
     }
 
     /// Sends the replica requests that the range read needs, and consumes its rows once the quorum
     /// is met.
     fn advance(&mut self, io: &mut Io<'_>, page_id: u64) {
-        let Some(pending) = self.pages.get_mut(&page_id) else {
+        let Some(pending_page) = self.pages.get_mut(&page_id) else {
             return;
         };
-        let Some(range_read) = &mut pending.range_read else {
+        let Some(range_read) = &mut pending_page.range_read else {
             return;
         };
         if range_read.quorum_status() == QuorumStatus::Met {
@@ -162,23 +163,24 @@ impl ScanCoordinator {
         }
         for (node, hash_only) in range_read.next_requests() {
             let params = ScanRequest {
-                partition: pending.position.partition,
-                range: pending.range.clone(),
-                buckets: pending.params.buckets.clone(),
-                reverse: pending.params.reverse,
+                partition: pending_page.position.partition,
+                range: pending_page.range.clone(),
+                buckets: pending_page.params.buckets.clone(),
+                reverse: pending_page.params.reverse,
                 // Request one extra item to detect whether there is a next page.
-                limit: (pending.params.limit + 1).saturating_sub(pending.items.len() as u32),
-                background: pending.params.background,
+                limit: (pending_page.params.limit + 1)
+                    .saturating_sub(pending_page.items.len() as u32),
+                background: pending_page.params.background,
                 hashes_only: hash_only,
             };
-            let message = io.send_request(node, page_id, params);
-            pending.pending_rpcs.push(message);
+            let message_id = io.send_request(node, page_id, params);
+            pending_page.pending_rpcs.push(message_id);
         }
         match range_read.quorum_status() {
             QuorumStatus::Waiting => {}
             QuorumStatus::Unmet(responses) => {
                 io.counters.quorum_unmet += 1;
-                let rejection = Rejection::quorum_unmet(pending.params.r, responses, false);
+                let rejection = Rejection::quorum_unmet(pending_page.params.r, responses, false);
                 self.finish(io, page_id, Err(rejection));
             }
             QuorumStatus::Met => self.finish_range_read(io, page_id),
@@ -187,96 +189,97 @@ impl ScanCoordinator {
 
     /// Adds the joined rows to the page, and starts another range read unless the page is full.
     fn finish_range_read(&mut self, io: &mut Io<'_>, page_id: u64) {
-        let Some(pending) = self.pages.get_mut(&page_id) else {
+        let Some(pending_page) = self.pages.get_mut(&page_id) else {
             return;
         };
-        let Some(range_read) = pending.range_read.take() else {
+        let Some(range_read) = pending_page.range_read.take() else {
             return;
         };
-        for message in pending.pending_rpcs.drain(..) {
-            io.take_pending_rpc(message);
+        for message_id in pending_page.pending_rpcs.drain(..) {
+            io.take_pending_rpc(message_id);
         }
-        pending.source_node = range_read.source_node();
-        let joined = range_read.join(pending.params.reverse);
-        pending.rows_scanned += joined.rows.len();
-        let limit = pending.params.limit as usize;
-        let (previous_count, scanned_any) = (pending.items.len(), !joined.rows.is_empty());
+        pending_page.source_node = range_read.source_node();
+        let range_result = range_read.join(pending_page.params.reverse);
+        pending_page.rows_scanned += range_result.rows.len();
+        let limit = pending_page.params.limit as usize;
+        let (previous_count, scanned_any) =
+            (pending_page.items.len(), !range_result.rows.is_empty());
         let now_us = io.cluster_time_us();
-        for row in joined.rows {
+        for row in range_result.rows {
             let key = row.key.clone();
-            let is_visible = row.until_us.is_none_or(|until_us| until_us > now_us);
-            if is_visible || pending.params.include_deleted {
-                if pending.items.len() == limit {
+            let is_visible = row.visible_until_us.is_none_or(|until_us| until_us > now_us);
+            if is_visible || pending_page.params.include_deleted {
+                if pending_page.items.len() == limit {
                     // The page is full, so this item starts the next one.
-                    let mut next = pending.position.clone();
+                    let mut next_position = pending_page.position.clone();
                     if is_planted(PlantedBug::CursorSkips) {
-                        next.after = Some(key);
+                        next_position.after = Some(key);
                     }
-                    return self.render_page(io, page_id, Some(next));
+                    return self.render_page(io, page_id, Some(next_position));
                 }
                 let set = row.set.as_ref();
                 let bytes = set.map_or(0, |set| estimate_row_bytes(&key, set));
-                pending.bytes += bytes;
+                pending_page.bytes += bytes;
                 self.buffered_bytes += bytes;
-                pending.items.push(row);
+                pending_page.items.push(row);
             }
-            pending.position.after = Some(key);
+            pending_page.position.after = Some(key);
         }
         if scanned_any
-            && pending.items.len() == previous_count
+            && pending_page.items.len() == previous_count
             && is_planted(PlantedBug::StopsAtTombstones)
         {
             return self.render_page(io, page_id, None);
         }
-        match joined.last_key {
-            Some(key) => pending.position.after = Some(key),
+        match range_result.last_key {
+            Some(key) => pending_page.position.after = Some(key),
             None => {
-                pending.position.partition.0 += 1;
-                pending.position.after = None;
+                pending_page.position.partition.0 += 1;
+                pending_page.position.after = None;
             }
         }
-        pending.range = remaining_range(&pending.params, &pending.position);
-        let is_scan_complete = pending.position.partition > pending.params.last_partition;
-        let is_page_full = pending.rows_scanned >= MAX_PAGE_ROWS
-            || pending.bytes >= MAX_PAGE_BYTES
+        pending_page.range = remaining_range(&pending_page.params, &pending_page.position);
+        let is_scan_complete = pending_page.position.partition > pending_page.params.last_partition;
+        let is_page_full = pending_page.rows_scanned >= MAX_PAGE_ROWS
+            || pending_page.bytes >= MAX_PAGE_BYTES
             || self.buffered_bytes >= MAX_BUFFERED_BYTES
-            || io.now.monotonic_ms >= pending.started_ms + MAX_PAGE_MS;
+            || io.now.monotonic_ms >= pending_page.started_ms + MAX_PAGE_MS;
         if is_page_full && !is_scan_complete {
-            let position = pending.position.clone();
+            let position = pending_page.position.clone();
             return self.render_page(io, page_id, Some(position));
         }
         self.start_range_read(io, page_id);
     }
 
     /// Starts rendering the collected rows, merging siblings where needed.
-    fn render_page(&mut self, io: &mut Io<'_>, page_id: u64, next: Option<ScanPosition>) {
-        let Some(pending) = self.pages.get_mut(&page_id) else {
+    fn render_page(&mut self, io: &mut Io<'_>, page_id: u64, next_position: Option<ScanPosition>) {
+        let Some(pending_page) = self.pages.get_mut(&page_id) else {
             return;
         };
-        pending.next = next;
-        for row in std::mem::take(&mut pending.items) {
+        pending_page.next_position = next_position;
+        for row in std::mem::take(&mut pending_page.items) {
             let set = row.set.unwrap_or_default();
-            let state = row.state.unwrap_or_else(|| set.hash());
-            let item = (row.key, state, set);
-            pending.renderer.add(io, &pending.table, item, pending.params.raw);
+            let state_hash = row.state_hash.unwrap_or_else(|| set.hash());
+            let item = (row.key, state_hash, set);
+            pending_page.renderer.add(io, &pending_page.table, item, pending_page.params.raw);
         }
         self.merge_next(io, page_id);
     }
 
     /// Submits the next merges, or returns the page once all are done.
     fn merge_next(&mut self, io: &mut Io<'_>, page_id: u64) {
-        let Some(pending) = self.pages.get_mut(&page_id) else {
+        let Some(pending_page) = self.pages.get_mut(&page_id) else {
             return;
         };
         let job = |index| Job::ScanMerge(page_id, index);
-        if pending.renderer.submit_merges(io, job) {
-            let items = pending.renderer.take_items().into_iter();
+        if pending_page.renderer.submit_merges(io, job) {
+            let items = pending_page.renderer.take_items().into_iter();
             let is_visible = |item: &PageItem| !matches!(item.response, Response::Absent { .. });
             let page = ScanPage {
                 items: items.filter(is_visible).collect(),
-                next: pending.next.take(),
-                rows_scanned: pending.rows_scanned as u64,
-                source_node: pending.source_node,
+                next: pending_page.next_position.take(),
+                rows_scanned: pending_page.rows_scanned as u64,
+                source_node: pending_page.source_node,
             };
             self.finish(io, page_id, Ok(page));
         }
@@ -290,10 +293,10 @@ impl ScanCoordinator {
         index: usize,
         reply: ModuleResponse,
     ) {
-        let Some(pending) = self.pages.get_mut(&page_id) else {
+        let Some(pending_page) = self.pages.get_mut(&page_id) else {
             return;
         };
-        pending.renderer.on_module_response(io, &pending.table, index, reply);
+        pending_page.renderer.on_module_response(io, &pending_page.table, index, reply);
         self.merge_next(io, page_id);
     }
 
@@ -305,12 +308,14 @@ impl ScanCoordinator {
         from: NodeId,
         response: Result<ScanResponse, Rejection>,
     ) {
-        let Some(pending) = self.pages.get_mut(&page_id) else {
+        let Some(pending_page) = self.pages.get_mut(&page_id) else {
             return;
         };
-        if let Some(range_read) = &mut pending.range_read {
+        if let Some(range_read) = &mut pending_page.range_read {
             match response {
-                Ok(rows) => range_read.on_rows(from, &pending.range, pending.params.reverse, rows),
+                Ok(rows) => {
+                    range_read.on_rows(from, &pending_page.range, pending_page.params.reverse, rows)
+                }
                 Err(_) => range_read.on_failure(from),
             }
         }
@@ -319,8 +324,10 @@ impl ScanCoordinator {
 
     /// Handles a range read request that will get no response.
     pub fn on_lost(&mut self, io: &mut Io<'_>, page_id: u64, node: NodeId) {
-        let pending = self.pages.get_mut(&page_id);
-        if let Some(range_read) = pending.and_then(|pending| pending.range_read.as_mut()) {
+        let pending_page = self.pages.get_mut(&page_id);
+        if let Some(range_read) =
+            pending_page.and_then(|pending_page| pending_page.range_read.as_mut())
+        {
             range_read.on_failure(node);
         }
         self.advance(io, page_id);
@@ -329,46 +336,47 @@ impl ScanCoordinator {
     /// Hedges slow range reads, and ends pages whose deadline has passed.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        let is_due = |(_, pending): &(&u64, &PendingPage)| {
-            now_ms >= pending.hedge_ms.min(pending.deadline_ms)
+        let is_due = |(_, pending_page): &(&u64, &PendingPage)| {
+            now_ms >= pending_page.hedge_at_ms.min(pending_page.deadline_ms)
         };
-        let due: Vec<u64> = self.pages.iter().filter(is_due).map(|(page_id, _)| *page_id).collect();
-        for page_id in due {
-            let Some(pending) = self.pages.get_mut(&page_id) else {
+        let due_page_ids: Vec<u64> =
+            self.pages.iter().filter(is_due).map(|(page_id, _)| *page_id).collect();
+        for page_id in due_page_ids {
+            let Some(pending_page) = self.pages.get_mut(&page_id) else {
                 continue;
             };
-            if now_ms < pending.deadline_ms {
-                pending.hedge_ms = u64::MAX;
-                if let Some(range_read) = &mut pending.range_read {
+            if now_ms < pending_page.deadline_ms {
+                pending_page.hedge_at_ms = u64::MAX;
+                if let Some(range_read) = &mut pending_page.range_read {
                     io.counters.hedged += 1;
                     range_read.on_hedge();
                 }
                 self.advance(io, page_id);
                 continue;
             }
-            let Some(_) = &pending.range_read else {
-                pending.renderer.on_timeout(io, &pending.table);
+            let Some(_) = &pending_page.range_read else {
+                pending_page.renderer.on_timeout(io, &pending_page.table);
                 self.merge_next(io, page_id);
                 continue;
             };
-            for message in &pending.pending_rpcs {
-                if let Some(node) = io.pending_rpc_target(*message) {
+            for message_id in &pending_page.pending_rpcs {
+                if let Some(node) = io.pending_rpc_target(*message_id) {
                     io.queue_event(InternalEvent::PeerTimedOut(node));
                 }
             }
             io.counters.quorum_unmet += 1;
-            let rejection = Rejection::quorum_unmet(pending.params.r, 0, false);
+            let rejection = Rejection::quorum_unmet(pending_page.params.r, 0, false);
             self.finish(io, page_id, Err(rejection));
         }
     }
 
     fn finish(&mut self, io: &mut Io<'_>, page_id: u64, page: Result<ScanPage, Rejection>) {
-        if let Some(pending) = self.pages.remove(&page_id) {
-            self.buffered_bytes -= pending.bytes;
-            for message in pending.pending_rpcs {
-                io.take_pending_rpc(message);
+        if let Some(pending_page) = self.pages.remove(&page_id) {
+            self.buffered_bytes -= pending_page.bytes;
+            for message_id in pending_page.pending_rpcs {
+                io.take_pending_rpc(message_id);
             }
-            let request = pending.request;
+            let request = pending_page.request;
             io.effects.push(Effect::ScanPage { request, page });
         }
     }

@@ -32,7 +32,8 @@ struct ScanReplica {
     is_primary: bool,
     /// Whether only hashes were requested from this node.
     hash_only: bool,
-    /// Whether its hashes differ from another replica's, so that its full rows are needed.
+    /// Whether this replica's state hashes differ from another replica's, so that full rows must be
+    /// fetched from this replica.
     has_mismatch: bool,
     status: ReplicaScanStatus,
 }
@@ -63,7 +64,8 @@ pub(super) struct QuorumRangeRead {
     r: usize,
     /// Number of primaries to query beyond R, because of slow responses.
     hedge_count: usize,
-    /// Whether hashes suffice. Cleared when replicas disagree.
+    /// Whether the range read requests only state hashes from all replicas. Cleared when the
+    /// replicas disagree.
     hash_only: bool,
 }
 
@@ -71,12 +73,13 @@ pub(super) struct QuorumRangeRead {
 #[derive(Debug)]
 pub(super) struct JoinedRow {
     pub key: ItemKey,
-    /// The state hash; `None` if differing states were joined and it must be recomputed.
-    pub state: Option<StateHash>,
+    /// The item's state hash; `None` if differing replica states were joined, so that the hash must
+    /// be recomputed.
+    pub state_hash: Option<StateHash>,
     /// The joined state; `None` in a hash-only read.
     pub set: Option<SiblingSet>,
     /// When the item stops being readable; see [`ScanRow::visible_until_us`].
-    pub until_us: Option<u64>,
+    pub visible_until_us: Option<u64>,
 }
 
 /// The joined result of a quorum range read.
@@ -84,7 +87,7 @@ pub(super) struct JoinedRow {
 pub(super) struct RangeReadResult {
     /// The rows in scan order, including tombstones.
     pub rows: Vec<JoinedRow>,
-    /// The last key covered; `None` if the entire range was read.
+    /// The last item key that all responses cover; `None` if the entire range was read.
     pub last_key: Option<ItemKey>,
 }
 
@@ -94,15 +97,15 @@ impl QuorumRangeRead {
         preference: &[NodeId],
         n: usize,
         r: usize,
-        strict: bool,
+        strict_quorum: bool,
         me: NodeId,
         is_up: impl Fn(NodeId) -> bool,
     ) -> Self {
         let is_up = |node: NodeId| node == me || is_up(node);
-        let (primaries, others) = preference.split_at(n.min(preference.len()));
+        let (primaries, fallback_candidates) = preference.split_at(n.min(preference.len()));
         let down_count = primaries.iter().filter(|node| !is_up(**node)).count();
-        let fallbacks = others.iter().filter(|node| is_up(**node));
-        let fallbacks = fallbacks.take(if strict { 0 } else { down_count });
+        let fallbacks = fallback_candidates.iter().filter(|node| is_up(**node));
+        let fallbacks = fallbacks.take(if strict_quorum { 0 } else { down_count });
         let replica = |node: &NodeId, is_primary| ScanReplica {
             node: *node,
             is_primary,
@@ -132,18 +135,19 @@ impl QuorumRangeRead {
                     ReplicaScanStatus::Requested | ReplicaScanStatus::Rows(_)
                 )
         };
-        let mut queried = self.replicas.iter().filter(may_count).count();
+        let mut queried_count = self.replicas.iter().filter(may_count).count();
         let mut has_rows = self.replicas.iter().any(ScanReplica::provides_full_rows);
         let mut requests = Vec::new();
         for replica in &mut self.replicas {
-            let is_needed =
-                !replica.is_primary || replica.has_mismatch || queried < self.r + self.hedge_count;
+            let is_needed = !replica.is_primary
+                || replica.has_mismatch
+                || queried_count < self.r + self.hedge_count;
             if !matches!(replica.status, ReplicaScanStatus::NotRequested) || !is_needed {
                 continue;
             }
-            queried += usize::from(replica.is_primary);
-            // Fetch full rows from fallbacks: they have few, and the primaries are missing most of
-            // them.
+            queried_count += usize::from(replica.is_primary);
+            // Request full rows from fallback nodes: a fallback holds few rows, and their hashes
+            // would rarely match the primaries'.
             replica.hash_only =
                 self.hash_only || has_rows && replica.is_primary && !replica.has_mismatch;
             has_rows |= replica.is_primary;
@@ -258,24 +262,24 @@ impl QuorumRangeRead {
         let count = |predicate: fn(&ScanReplica) -> bool| {
             self.replicas.iter().filter(|replica| predicate(replica)).count()
         };
-        let responded = count(|replica| {
+        let responded_count = count(|replica| {
             replica.is_primary && matches!(replica.status, ReplicaScanStatus::Rows(_))
         });
-        let in_flight = count(|replica| {
+        let in_flight_count = count(|replica| {
             replica.is_primary && matches!(replica.status, ReplicaScanStatus::Requested)
         });
-        let fallbacks = count(|replica| {
+        let pending_fallback_count = count(|replica| {
             !replica.is_primary && matches!(replica.status, ReplicaScanStatus::Requested)
         });
-        match responded >= self.r {
-            true if fallbacks == 0 => QuorumStatus::Met,
+        match responded_count >= self.r {
+            true if pending_fallback_count == 0 => QuorumStatus::Met,
             true => QuorumStatus::Waiting,
-            false if in_flight == 0 => QuorumStatus::Unmet(responded as u32),
+            false if in_flight_count == 0 => QuorumStatus::Unmet(responded_count as u32),
             false => QuorumStatus::Waiting,
         }
     }
 
-    /// Returns the most preferred node that responded, if any.
+    /// Returns the first replica in query order that returned rows, if any.
     pub fn source_node(&self) -> Option<NodeId> {
         let mut replicas = self.replicas.iter();
         let replica = replicas.find(|replica| matches!(replica.status, ReplicaScanStatus::Rows(_)));
@@ -286,15 +290,15 @@ impl QuorumRangeRead {
     pub fn join(self, reverse: bool) -> RangeReadResult {
         let comes_before =
             |left: &ItemKey, other: &ItemKey| if reverse { left > other } else { left < other };
-        let mut joined = RangeReadResult::default();
+        let mut result = RangeReadResult::default();
         let mut is_first = true;
         let hashes_only = self.hash_only;
         for replica in self.replicas {
             let ReplicaScanStatus::Rows(ScanResponse { rows, done }) = replica.status else {
                 continue;
             };
-            let last = rows.last().filter(|_| !done).map(|row| row.key.clone());
-            joined.last_key = match (joined.last_key, last) {
+            let replica_last_key = rows.last().filter(|_| !done).map(|row| row.key.clone());
+            result.last_key = match (result.last_key, replica_last_key) {
                 (Some(left), Some(other)) => {
                     let is_left_shorter =
                         comes_before(&left, &other) != is_planted(PlantedBug::ShortRead);
@@ -305,16 +309,16 @@ impl QuorumRangeRead {
                 (left, other) => left.or(other),
             };
             if !replica.hash_only || hashes_only && is_first {
-                joined.rows = merge(joined.rows, rows, comes_before);
+                result.rows = merge(result.rows, rows, comes_before);
             }
             is_first = false;
         }
-        if let Some(last_key) = &joined.last_key {
+        if let Some(last_key) = &result.last_key {
             let is_covered = |row: &JoinedRow| !comes_before(last_key, &row.key);
-            let covered_len = joined.rows.partition_point(is_covered);
-            joined.rows.truncate(covered_len);
+            let covered_len = result.rows.partition_point(is_covered);
+            result.rows.truncate(covered_len);
         }
-        joined
+        result
     }
 }
 
@@ -325,7 +329,7 @@ fn common_prefix_matches(left: &ScanResponse, right: &ScanResponse) -> bool {
     };
     let common_len = left.rows.len().min(right.rows.len());
     let may_have_more = |batch: &ScanResponse| batch.rows.len() > common_len || !batch.done;
-    // A replica that finished the range with fewer rows is missing some.
+    // Report a mismatch if one replica reached the end of the range with fewer rows than the other.
     let lengths_are_consistent =
         left.rows.len() == right.rows.len() || may_have_more(left) && may_have_more(right);
     lengths_are_consistent && left.rows.iter().zip(&right.rows).all(is_same)
@@ -349,9 +353,9 @@ fn merge(
 ) -> Vec<JoinedRow> {
     let incoming = incoming.into_iter().map(|row| JoinedRow {
         key: row.key,
-        state: Some(row.state_hash),
+        state_hash: Some(row.state_hash),
         set: row.set,
-        until_us: row.visible_until_us,
+        visible_until_us: row.visible_until_us,
     });
     if existing.is_empty() {
         return incoming.collect();
@@ -363,12 +367,12 @@ fn merge(
             merged.push(other);
         }
         if let Some(other) = incoming.next_if(|other| other.key == row.key)
-            && other.state != row.state
+            && other.state_hash != row.state_hash
             && let (Some(set), Some(incoming)) = (&mut row.set, &other.set)
         {
             set.sync(incoming);
-            row.state = None;
-            row.until_us = set.visible_until_us();
+            row.state_hash = None;
+            row.visible_until_us = set.visible_until_us();
         }
         merged.push(row);
     }

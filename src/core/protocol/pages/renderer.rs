@@ -33,7 +33,7 @@ impl PageRenderer {
         &mut self,
         io: &Io<'_>,
         table: &Table,
-        (key, state, set): (ItemKey, StateHash, SiblingSet),
+        (key, state_hash, set): (ItemKey, StateHash, SiblingSet),
         raw: bool,
     ) {
         let written_at_us = set.newest_us();
@@ -41,17 +41,17 @@ impl PageRenderer {
         let step = if raw {
             RenderStep::Respond(Response::Siblings { set, reason: None, raw })
         } else {
-            render_item(table, &key, set, state, io.cluster_time_us())
+            render_item(table, &key, set, state_hash, io.cluster_time_us())
         };
         let response = match step {
             RenderStep::Respond(response) => response,
             RenderStep::Merge(set, request) => {
                 self.merge_queue.push_back((self.items.len(), set, request));
-                // A placeholder until the merge result arrives.
+                // Use `Absent` as a placeholder until the merge result arrives.
                 Response::Absent { context: None }
             }
         };
-        self.items.push(PageItem { key, written_at_us, state, response, expired });
+        self.items.push(PageItem { key, written_at_us, state_hash, response, expired });
     }
 
     /// Submits queued merges up to the concurrency limit, and returns whether all are done. `job`
@@ -85,8 +85,8 @@ impl PageRenderer {
 
     /// Fails all outstanding merges, so that those items are returned as siblings.
     pub fn on_timeout(&mut self, io: &Io<'_>, table: &Table) {
-        let waiting = std::mem::take(&mut self.merge_queue).into_iter();
-        self.merges_in_flight.extend(waiting.map(|(index, set, _)| (index, set)));
+        let queued_merges = std::mem::take(&mut self.merge_queue).into_iter();
+        self.merges_in_flight.extend(queued_merges.map(|(index, set, _)| (index, set)));
         for index in self.merges_in_flight.keys().copied().collect::<Vec<_>>() {
             let reason = "the reconciler did not respond in time".to_owned();
             self.on_module_response(io, table, index, ModuleResponse::Failed(reason));

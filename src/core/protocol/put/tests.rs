@@ -8,8 +8,8 @@ use super::*;
 /// Creates a write coordinated by node 1. Nodes 1 to 3 are the primaries, and the rest are
 /// fallbacks.
 fn new_put(nodes: u64, w: usize, strict: bool, down: &[u64]) -> (QuorumWrite, Vec<NodeId>) {
-    let preference: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
-    let (primaries, fallbacks) = preference.split_at(3);
+    let preference_list: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
+    let (primaries, fallbacks) = preference_list.split_at(3);
     let replica_sets = [primaries.to_vec()];
     QuorumWrite::new(&replica_sets, fallbacks.to_vec(), w, strict, NodeId(1), |node| {
         !down.contains(&node.0)
@@ -56,15 +56,15 @@ fn a_dead_primary_is_replaced_by_the_next_fallback_with_a_hint() {
 fn coordinator_stores_hint_when_no_fallback_remains() {
     // If the primaries are already known to be down, the hints are stored in the same transaction
     // as the write.
-    let (mut known_down, local_hints) = new_put(3, 1, false, &[2, 3]);
+    let (mut put_with_down_primaries, local_hints) = new_put(3, 1, false, &[2, 3]);
     assert_eq!(local_hints, [NodeId(2), NodeId(3)]);
-    assert_eq!(known_down.on_stored(), [PutAction::RespondSuccess]);
+    assert_eq!(put_with_down_primaries.on_stored(), [PutAction::RespondSuccess]);
     // If the primaries fail during the write, the hints are stored afterwards.
-    let (mut fails_later, _) = new_put(3, 1, false, &[]);
-    fails_later.on_stored();
-    assert_eq!(fails_later.on_failure(NodeId(2)), [hint_action(2)]);
-    assert_eq!(fails_later.on_timeout(), [hint_action(3)]);
-    assert!(fails_later.is_finished());
+    let (mut put_with_late_failures, _) = new_put(3, 1, false, &[]);
+    put_with_late_failures.on_stored();
+    assert_eq!(put_with_late_failures.on_failure(NodeId(2)), [hint_action(2)]);
+    assert_eq!(put_with_late_failures.on_timeout(), [hint_action(3)]);
+    assert!(put_with_late_failures.is_finished());
 }
 
 #[test]
@@ -147,7 +147,8 @@ fn quorum_of_older_layout_is_capped_at_its_size() {
     let (mut put, _) = QuorumWrite::new(&replica_sets, [], 2, false, NodeId(1), |_| true);
     put.on_stored();
     assert_eq!(put.on_ack(NodeId(3)), [PutAction::RespondSuccess]);
-    // The quorum of the newest layout is never capped.
+    // For the newest layout, W is not reduced to the replica count, so one replica cannot satisfy W
+    // = 2.
     let replica_sets = [nodes(&[1]), nodes(&[1, 2, 3])];
     let (mut put, _) = QuorumWrite::new(&replica_sets, [], 2, false, NodeId(1), |_| true);
     assert!(put.on_stored().contains(&PutAction::QuorumUnmet { acks: 1 }));
@@ -184,21 +185,22 @@ struct WriteModel {
 impl WriteModel {
     /// Returns whether every replica set has its write quorum if `holders` have the write.
     fn is_quorum_met(&self, holders: &[(NodeId, Option<NodeId>)]) -> bool {
-        self.replica_sets.iter().enumerate().all(|(number, replica_set)| {
+        self.replica_sets.iter().enumerate().all(|(layout_index, replica_set)| {
             let counts_toward_quorum = |node: NodeId, covered_primary: Option<NodeId>| {
                 replica_set.contains(&node)
                     || !self.strict
                         && (node == self.me
                             || covered_primary.is_some_and(|p| replica_set.contains(&p)))
             };
-            let mut counted: Vec<NodeId> = vec![];
+            let mut counted_nodes: Vec<NodeId> = vec![];
             for &(node, covered_primary) in holders.iter().chain(&[(self.me, None)]) {
-                if counts_toward_quorum(node, covered_primary) && !counted.contains(&node) {
-                    counted.push(node);
+                if counts_toward_quorum(node, covered_primary) && !counted_nodes.contains(&node) {
+                    counted_nodes.push(node);
                 }
             }
-            let required = if number == 0 { self.w } else { self.w.min(replica_set.len()) };
-            counted.len() >= required
+            let required_acks =
+                if layout_index == 0 { self.w } else { self.w.min(replica_set.len()) };
+            counted_nodes.len() >= required_acks
         })
     }
 
@@ -207,8 +209,8 @@ impl WriteModel {
             match action {
                 PutAction::Store { node, hint_for } => {
                     prop_assert_ne!(node, self.me);
-                    let mut contacted = self.in_flight.iter().chain(&self.durable);
-                    prop_assert!(contacted.all(|(other, _)| *other != node), "{node} twice");
+                    let mut contacted_nodes = self.in_flight.iter().chain(&self.durable);
+                    prop_assert!(contacted_nodes.all(|(other, _)| *other != node), "{node} twice");
                     self.in_flight.push((node, hint_for));
                 }
                 PutAction::StoreLocalHint { primary } => self.hinted.push(primary),

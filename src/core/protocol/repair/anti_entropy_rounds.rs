@@ -42,7 +42,7 @@ struct PendingRootComparison {
     /// The local change log positions that the roots reflect.
     log_positions: Option<PartitionLogPositions>,
     deadline_ms: u64,
-    /// Whether a rebuild waits for the result.
+    /// Whether a rebuild of this node's replicas waits for the result of the comparison.
     for_rebuild: bool,
 }
 
@@ -50,7 +50,7 @@ struct PendingRootComparison {
 struct ActiveSession {
     session: AntiEntropySession,
     writes_in_flight: usize,
-    failed: bool,
+    has_failed_write: bool,
 }
 
 /// Schedules this node's Merkle root comparisons and anti-entropy sessions.
@@ -72,7 +72,7 @@ impl AntiEntropy {
 
     /// Returns whether a running session for `partition` started at or before `cutoff_ms`.
     pub fn has_session_started_by(&self, partition: Partition, cutoff_ms: u64) -> bool {
-        let mut sessions = self.sessions.values().map(|active| &active.session);
+        let mut sessions = self.sessions.values().map(|active_session| &active_session.session);
         sessions.any(|session| {
             session.target.partition == partition && session.started_ms() <= cutoff_ms
         })
@@ -80,20 +80,20 @@ impl AntiEntropy {
 
     fn is_running(&self, peer_tree: SyncTarget) -> bool {
         let mut sessions = self.sessions.values();
-        sessions.any(|active| active.session.target == peer_tree)
+        sessions.any(|active_session| active_session.session.target == peer_tree)
     }
 
     /// Starts due rounds, times out root comparisons and advances the sessions.
     pub fn tick(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
         self.start_due_rounds(io, trees);
         let now_ms = io.now.monotonic_ms;
-        let overdue: Vec<MessageId> = self
+        let overdue_ids: Vec<MessageId> = self
             .pending_comparisons
             .iter()
-            .filter(|(_, pending)| now_ms >= pending.deadline_ms)
+            .filter(|(_, pending_comparison)| now_ms >= pending_comparison.deadline_ms)
             .map(|(id, _)| *id)
             .collect();
-        for id in overdue {
+        for id in overdue_ids {
             io.take_pending_rpc(id);
             self.on_roots_lost(io, id);
         }
@@ -120,8 +120,8 @@ impl AntiEntropy {
             let rng = &mut io.rng;
             let due_ms = self.next_round_ms.entry(peer);
             let due_ms = due_ms.or_insert_with(|| now_ms + rng() % interval_ms);
-            // The interval may have shrunk: a node uses the default until its configuration is
-            // applied.
+            // Cap the due time at one interval from now, because the configured interval may be
+            // shorter than the default used at startup.
             *due_ms = (*due_ms).min(now_ms + interval_ms);
             if now_ms < *due_ms || !cluster.is_up(peer) {
                 continue;
@@ -129,10 +129,10 @@ impl AntiEntropy {
             *due_ms = now_ms + interval_ms;
             let mut shared_trees = Vec::new();
             for partition in (0..ring.layout().partitions()).map(Partition) {
-                for &class in cluster.replication_classes() {
-                    let primaries = primaries(ring, partition, class);
+                for &replication_factor in cluster.replication_factors() {
+                    let primaries = primaries(ring, partition, replication_factor);
                     if primaries.contains(&io.me) && primaries.contains(&peer) {
-                        shared_trees.push((partition, class));
+                        shared_trees.push((partition, replication_factor));
                     }
                 }
             }
@@ -151,16 +151,16 @@ impl AntiEntropy {
         for_rebuild: bool,
     ) {
         let width = trees.width();
-        let root = |&(partition, class): &(Partition, ReplicationFactor)| {
-            let (hash, _) = trees.root(partition, class)?;
-            Some(MerkleRoot { partition, class, hash })
+        let root = |&(partition, replication_factor): &(Partition, ReplicationFactor)| {
+            let (hash, _) = trees.root(partition, replication_factor)?;
+            Some(MerkleRoot { partition, class: replication_factor, hash })
         };
         let roots: Vec<MerkleRoot> = tree_ids.iter().filter_map(root).collect();
         let deadline_ms = io.now.monotonic_ms + ROOTS_TIMEOUT_MS;
         for roots in roots.chunks(MAX_ROOTS_PER_MESSAGE) {
             io.counters.roots_compared += roots.len() as u64;
             let log_positions = trees.log_positions(roots.iter().map(|root| root.partition));
-            let pending = PendingRootComparison {
+            let pending_comparison = PendingRootComparison {
                 peer,
                 roots: roots.iter().map(|root| (root.partition, root.class)).collect(),
                 log_positions: log_positions.clone(),
@@ -170,7 +170,7 @@ impl AntiEntropy {
             let request =
                 AntiEntropyRequest::CompareRoots { width, roots: roots.to_vec(), log_positions };
             let id = io.send_request(peer, AntiEntropyCaller::Roots, request);
-            self.pending_comparisons.insert(id, pending);
+            self.pending_comparisons.insert(id, pending_comparison);
         }
     }
 
@@ -190,27 +190,29 @@ impl AntiEntropy {
             }) => (results, Some(log_positions)),
             _ => return self.on_roots_lost(io, id),
         };
-        let Some(pending) = self.pending_comparisons.remove(&id) else {
+        let Some(pending_comparison) = self.pending_comparisons.remove(&id) else {
             return;
         };
         io.record_root_comparison(&results);
         if let Some((local_positions, peer_positions)) =
-            pending.log_positions.as_ref().zip(log_positions)
+            pending_comparison.log_positions.as_ref().zip(log_positions)
         {
-            let roots = pending.roots.iter().copied();
+            let roots = pending_comparison.roots.iter().copied();
             let sync_points = sync_points(roots, &results, local_positions, &peer_positions);
             io.queue_event(InternalEvent::RecordSyncPoints(peer_positions.log_id, sync_points));
         }
-        for ((partition, class), result) in pending.roots.into_iter().zip(results) {
-            let peer_tree = SyncTarget::new(pending.peer, partition, class);
+        for ((partition, replication_factor), result) in
+            pending_comparison.roots.into_iter().zip(results)
+        {
+            let peer_tree = SyncTarget::new(pending_comparison.peer, partition, replication_factor);
             let outcome = match result {
                 RootComparison::Same => Some(Some(io.now.monotonic_ms)),
                 RootComparison::Unknown => Some(None),
-                RootComparison::Differs { items } => {
-                    self.enqueue_session(io, peer_tree, items, pending.for_rebuild).then_some(None)
-                }
+                RootComparison::Differs { items: peer_item_count } => self
+                    .enqueue_session(io, peer_tree, peer_item_count, pending_comparison.for_rebuild)
+                    .then_some(None),
             };
-            if let Some(started_ms) = outcome.filter(|_| pending.for_rebuild) {
+            if let Some(started_ms) = outcome.filter(|_| pending_comparison.for_rebuild) {
                 io.queue_event(InternalEvent::TreeSyncFinished(peer_tree, started_ms));
             }
         }
@@ -223,7 +225,7 @@ impl AntiEntropy {
         &mut self,
         io: &mut Io<'_>,
         peer_tree: SyncTarget,
-        items: u64,
+        peer_item_count: u64,
         for_rebuild: bool,
     ) -> bool {
         if self.is_running(peer_tree) {
@@ -241,22 +243,24 @@ impl AntiEntropy {
             return true;
         }
         if for_rebuild {
-            self.session_queue.push_front((peer_tree, items))
+            self.session_queue.push_front((peer_tree, peer_item_count))
         } else {
-            self.session_queue.push_back((peer_tree, items))
+            self.session_queue.push_back((peer_tree, peer_item_count))
         }
         false
     }
 
     /// Handles a failed or timed-out root comparison, and notifies the rebuild if it was waiting.
     pub fn on_roots_lost(&mut self, io: &mut Io<'_>, id: MessageId) {
-        let Some(pending) =
-            self.pending_comparisons.remove(&id).filter(|pending| pending.for_rebuild)
+        let Some(pending_comparison) = self
+            .pending_comparisons
+            .remove(&id)
+            .filter(|pending_comparison| pending_comparison.for_rebuild)
         else {
             return;
         };
-        for (partition, class) in pending.roots {
-            let peer_tree = SyncTarget::new(pending.peer, partition, class);
+        for (partition, replication_factor) in pending_comparison.roots {
+            let peer_tree = SyncTarget::new(pending_comparison.peer, partition, replication_factor);
             io.queue_event(InternalEvent::TreeSyncFinished(peer_tree, None));
         }
     }
@@ -276,10 +280,12 @@ impl AntiEntropy {
             return;
         }
         for id in ids {
-            self.with_session(io, id, |active| active.session.on_tick(trees, now_ms));
+            self.with_session(io, id, |active_session| {
+                active_session.session.on_tick(trees, now_ms)
+            });
         }
         while self.sessions.len() < MAX_SESSIONS {
-            let Some((peer_tree, items)) = self.session_queue.pop_front() else {
+            let Some((peer_tree, peer_item_count)) = self.session_queue.pop_front() else {
                 break;
             };
             if !io.cluster.is_up(peer_tree.peer) {
@@ -287,28 +293,31 @@ impl AntiEntropy {
                 continue;
             }
             let id = SessionId(io.next_id());
-            let session = AntiEntropySession::new(peer_tree, trees, items, now_ms);
-            let active = ActiveSession { session, writes_in_flight: 0, failed: false };
-            self.sessions.insert(id, active);
+            let session = AntiEntropySession::new(peer_tree, trees, peer_item_count, now_ms);
+            let active_session =
+                ActiveSession { session, writes_in_flight: 0, has_failed_write: false };
+            self.sessions.insert(id, active_session);
             io.counters.sessions_started += 1;
-            self.with_session(io, id, |active| active.session.on_tick(trees, now_ms));
+            self.with_session(io, id, |active_session| {
+                active_session.session.on_tick(trees, now_ms)
+            });
         }
     }
 
-    /// Runs `step` on a session and executes the action that it returns.
+    /// Calls `step` on an anti-entropy session and executes the returned action.
     fn with_session(
         &mut self,
         io: &mut Io<'_>,
         id: SessionId,
         step: impl FnOnce(&mut ActiveSession) -> Option<SessionAction>,
     ) {
-        let Some(active) = self.sessions.get_mut(&id) else {
+        let Some(active_session) = self.sessions.get_mut(&id) else {
             return;
         };
-        let Some(action) = step(active) else {
+        let Some(action) = step(active_session) else {
             return;
         };
-        let SyncTarget { peer, partition, .. } = active.session.target;
+        let SyncTarget { peer, partition, .. } = active_session.session.target;
         match action {
             SessionAction::Throttle => {}
             SessionAction::SendRequest(request) => {
@@ -321,7 +330,7 @@ impl AntiEntropy {
                 io.store(Job::Session(id), request);
             }
             SessionAction::Apply(rows) => {
-                active.writes_in_flight = rows.len();
+                active_session.writes_in_flight = rows.len();
                 io.queue_event(InternalEvent::IngestRows(RowSource::Session(id), partition, rows));
             }
             SessionAction::End { complete } => self.end_session(io, id, complete),
@@ -334,7 +343,7 @@ impl AntiEntropy {
         };
         io.queue_event(InternalEvent::CancelIngest(RowSource::Session(id)));
         io.counters.rows_sent += session.rows_sent;
-        io.counters.anti_entropy_bytes += session.bytes;
+        io.counters.anti_entropy_bytes += session.bytes_transferred;
         io.counters.sessions_failed += u64::from(!complete);
         let started_ms = complete.then(|| session.started_ms());
         io.queue_event(InternalEvent::TreeSyncFinished(session.target, started_ms));
@@ -346,18 +355,18 @@ impl AntiEntropy {
         io: &mut Io<'_>,
         trees: &MerkleTrees,
         id: SessionId,
-        stored: bool,
+        is_stored: bool,
     ) {
         let now_ms = io.now.monotonic_ms;
-        self.with_session(io, id, |active| {
-            active.failed |= !stored;
-            active.writes_in_flight = active.writes_in_flight.saturating_sub(1);
+        self.with_session(io, id, |active_session| {
+            active_session.has_failed_write |= !is_stored;
+            active_session.writes_in_flight = active_session.writes_in_flight.saturating_sub(1);
             // Extend the session's deadline while its rows are queued for the local store.
-            active.session.extend_deadline(now_ms);
-            match active.failed {
-                _ if active.writes_in_flight > 0 => None,
-                true => Some(active.session.fail()),
-                false => active.session.on_stored(trees, now_ms),
+            active_session.session.extend_deadline(now_ms);
+            match active_session.has_failed_write {
+                _ if active_session.writes_in_flight > 0 => None,
+                true => Some(active_session.session.fail()),
+                false => active_session.session.on_stored(trees, now_ms),
             }
         });
     }
@@ -375,7 +384,8 @@ impl AntiEntropy {
         self.with_session(io, id, |ActiveSession { session, .. }| match reply {
             Ok(LeavesOrRows::Leaves(LeafBatch { mut leaves, done })) => {
                 leaves.retain(|leaf| {
-                    cluster.replication_class_of(leaf.key.table()) == session.target.class
+                    cluster.replication_factor_of(leaf.key.table())
+                        == session.target.replication_factor
                 });
                 session.on_leaves(leaves, done, now_ms)
             }
@@ -403,6 +413,6 @@ impl AntiEntropy {
 
     /// Fails a session whose request or response was lost.
     pub fn on_lost(&mut self, io: &mut Io<'_>, id: SessionId) {
-        self.with_session(io, id, |active| Some(active.session.fail()));
+        self.with_session(io, id, |active_session| Some(active_session.session.fail()));
     }
 }

@@ -21,24 +21,26 @@ use crate::anti_entropy::MAX_BATCH_BYTES;
 /// Default percentage of store time for background work under continuous client load. The goal is
 /// to raise client p99 latency by at most 20%; docs/performance.md has the measurements.
 pub const DEFAULT_BACKGROUND_PERCENT: u32 = 20;
-/// Maximum delay after one step. At 64 rows per step, an overloaded store still ingests about 300
-/// rows per second.
+/// Maximum delay after one step (batch) of background work. At 64 rows per step, an overloaded
+/// store still ingests about 300 rows per second.
 const MAX_DELAY_MS: u64 = 200;
-/// Maximum unused budget that carries over: one tick interval, because most steps start on a tick.
+/// Maximum unused background time that carries over: one tick interval, because most background
+/// work starts on a tick.
 const MAX_CREDIT_US: u64 = 10_000;
-/// The latest step has weight 1/N in the moving average of its task's cost.
+/// Window of the moving average of a background task's cost per batch. The latest batch has weight
+/// `1 / COST_EWMA_WINDOW`.
 const COST_EWMA_WINDOW: u64 = 8;
-/// Fixed cost of a step on an idle store: waking the store, and starting and committing a
-/// transaction.
+/// Fixed cost of one step (batch) of background work on an idle store: waking the store, and
+/// starting and committing a transaction.
 const STEP_OVERHEAD_US: u64 = 100;
 /// Approximate store read/write throughput, in value bytes per microsecond.
 const BYTES_PER_US: u64 = 100;
-/// Caps the charge for a step at this multiple of its nominal cost. A step that takes longer was
-/// mostly waiting, usually for client commits, and charging for that would starve steps of one or
-/// two rows.
+/// Caps the time charged for a batch of background work at this multiple of the batch's nominal
+/// cost. Any further time is mostly spent waiting for client commits, and charging for that would
+/// starve batches of one or two rows.
 const MAX_COST_FACTOR: u64 = 4;
-/// The latest tick has weight 1/N in the moving average of the load, so a pause in client traffic
-/// shows after 100 to 200 ms.
+/// Window of the moving average of request load. The latest tick has weight `1 / LOAD_EWMA_WINDOW`,
+/// so a pause in client traffic shows after 100 to 200 ms.
 const LOAD_EWMA_WINDOW: u64 = 16;
 /// Approximate value bytes per batch read for a peer under client load: about 70 typical rows, or
 /// one millisecond.
@@ -85,7 +87,7 @@ fn nominal_cost_us(task: BackgroundTask, items: usize, bytes: u64) -> u64 {
     (STEP_OVERHEAD_US + bytes / BYTES_PER_US).saturating_add(items_us)
 }
 
-/// Start and end time of a background step.
+/// Start and end time of one step (batch) of background work.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StepTiming {
     pub started_ms: u64,
@@ -105,11 +107,11 @@ pub(crate) struct BackgroundBudget {
     request_load: u64,
     /// Percentage of time for background work under continuous client load.
     percent: u64,
-    /// Earliest monotonic time at which the next step may start.
+    /// Earliest monotonic time at which the next step (batch) of background work may start.
     next_step_at_us: u64,
-    /// Estimated cost of one step, per task kind.
+    /// Estimated cost of one step (batch) of background work, indexed by `BackgroundTask`.
     estimated_cost_us: [u64; TASK_KIND_COUNT],
-    /// FIFO queue of the tasks that wait to run a step, without duplicates.
+    /// FIFO queue of the background tasks that wait for their turn, without duplicates.
     wait_queue: VecDeque<BackgroundTask>,
     /// Whether each task has called `may_start_step` since the last tick.
     polled_since_tick: [bool; TASK_KIND_COUNT],
@@ -194,8 +196,8 @@ impl BackgroundBudget {
         }
         self.polled_since_tick[task as usize] = true;
         let is_due = now_ms.saturating_mul(1_000) >= self.next_step_at_us;
-        let first = self.wait_queue.front().copied();
-        if is_due && first.is_none_or(|first| first == task) {
+        let first_waiter = self.wait_queue.front().copied();
+        if is_due && first_waiter.is_none_or(|first_waiter| first_waiter == task) {
             self.wait_queue.pop_front();
             return true;
         }
@@ -205,7 +207,7 @@ impl BackgroundBudget {
         false
     }
 
-    /// Charges the budget the estimated cost of a step that starts now.
+    /// Charges the budget the estimated cost of a step (batch) of background work that starts now.
     pub fn start_step(&mut self, task: BackgroundTask, now_ms: u64) {
         let now_us = now_ms.saturating_mul(1_000);
         let delay_us = self.cost_with_delay_us(self.estimated_cost_us[task as usize]);
@@ -382,7 +384,7 @@ mod tests {
     #[test]
     fn light_load_causes_little_throttling() {
         let mut budget = BackgroundBudget::default();
-        // One request a second.
+        // Simulate one request per second.
         for tick in 0..1_000 {
             if tick % 100 == 0 {
                 budget.on_request();

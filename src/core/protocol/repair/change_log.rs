@@ -25,8 +25,8 @@ const PRUNE_INTERVAL_MS: u64 = 1_000;
 /// Number of periods into which the retention time is divided. The store keeps peers' log positions
 /// per period.
 const PERIODS_PER_RETENTION: u64 = 16;
-/// Maximum number of cached sync points. An evicted sync point is simply written to the store
-/// again.
+/// Maximum number of cached sync points (change log positions at which two replicas matched). An
+/// evicted sync point is simply written to the store again.
 const MAX_CACHED_SYNC_POINTS: usize = 1 << 18;
 
 /// Returns the cluster time, or the local wall clock while the cluster time is unknown.
@@ -143,7 +143,7 @@ impl ChangeLog {
 
     /// Responds to a poll with the table's change counter. The sender detects changes by comparing
     /// consecutive responses.
-    pub fn on_peek(&self, io: &mut Io<'_>, sender: (NodeId, MessageId), table: TableId) {
+    pub fn on_poll(&self, io: &mut Io<'_>, sender: (NodeId, MessageId), table: TableId) {
         let change_count = self.change_counts.get(&table).copied().unwrap_or_default();
         let response = Ok(ChangeBatch {
             rows: Vec::new(),

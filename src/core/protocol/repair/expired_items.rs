@@ -1,13 +1,14 @@
 //! Removes items whose TTL has passed.
 //!
-//! Reads already hide expired items; see [`expiry`](kinfold_causality::expiry). An item is physically removed
-//! once a majority of its replicas agree, each by its own clock, that it has expired. The replicas
-//! then drop its versions and keep its causal context, which covers exactly those versions. The
-//! resulting row without versions is an expiry tombstone. It needs no new dot, so two nodes may
-//! create it concurrently. [`reaper`](super::tombstone_gc) purges it later.
+//! Reads already hide expired items; see [`expiry`](kinfold_causality::expiry). An item is
+//! physically removed once a majority of its replicas agree, each by its own clock, that the item
+//! has expired. The replicas then drop the item's siblings and keep its causal context, which
+//! covers exactly those siblings. The resulting row is an expiry tombstone. Such a tombstone needs
+//! no new dot, so two nodes may create it concurrently. [Tombstone GC](super::tombstone_gc) purges
+//! it later.
 //!
-//! The first live primary of a partition finds expired rows while it builds its Merkle trees. If
-//! its queue overflows, it rescans the partition soon.
+//! The first live primary of a partition finds expired rows while building its Merkle trees. If the
+//! removal queue overflows, the partition is rescanned soon.
 //!
 //! Guarantees: one wrong clock cannot remove an item, and concurrent writes survive.
 
@@ -34,12 +35,12 @@ use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 const MAX_QUEUED_ITEMS: usize = 65_536;
 /// Number of items removed per batch. With their causal contexts they fit in one small message.
 const EXPIRY_BATCH_SIZE: usize = 512;
-/// How long a partial batch waits for more expired items of its partition. A batch costs three
-/// steps regardless of its size.
+/// How long a partial batch waits for more expired items from the same partition. Every batch costs
+/// a read, a vote and a write, regardless of its size.
 const BATCH_LINGER_MS: u64 = 1_000;
-/// Delay after a partition's batch, unless it has another full batch. With the default partition
-/// count, this limits a node that finds expired items one at a time to about ten batches per
-/// second.
+/// Minimum delay between two expiry batches of one partition, unless a full batch is ready. With
+/// the default partition count, this limits a node that finds expired items one at a time to about
+/// ten batches per second.
 const PARTITION_COOLDOWN_MS: u64 = 10_000;
 
 /// Maximum number of upcoming expiries tracked for tables with a change feed, whose readers must
@@ -70,7 +71,8 @@ struct ExpiryBatch {
     primaries: Vec<NodeId>,
     /// The items being read from the local store, with their expiry times.
     candidates: BTreeMap<ItemKey, u64>,
-    /// Each item's key, state hash, and the version-less sibling set that will replace it.
+    /// Each expired item's key and state hash, and the replacement state, which keeps the causal
+    /// context but has no siblings.
     items: Vec<(ItemKey, StateHash, SiblingSet)>,
     /// For each item, the number of replicas that agree that it has expired.
     votes: Vec<usize>,
@@ -131,9 +133,9 @@ impl ExpiredItems {
         &mut self,
         io: &mut Io<'_>,
         change: &LeafChange,
-        logged: ChangeLogEntry,
+        log_entry: ChangeLogEntry,
     ) {
-        if let Some(expires_at_us) = expires_at_us(io, &change.key, logged.expiry) {
+        if let Some(expires_at_us) = expires_at_us(io, &change.key, log_entry.expiry) {
             self.schedule_expiry(expires_at_us, change.partition, &change.key);
         }
     }
@@ -157,10 +159,10 @@ impl ExpiredItems {
         let Some(ring) = io.cluster.stable_ring() else {
             return;
         };
-        let class = io.cluster.replication_class_of(key.table());
-        let mut primaries = primaries(ring, partition, class).iter();
+        let replication_factor = io.cluster.replication_factor_of(key.table());
+        let mut primaries = primaries(ring, partition, replication_factor).iter();
         let first_live_primary = primaries.find(|&&node| node == io.me || io.cluster.is_up(node));
-        if class == UNKNOWN_REPLICATION_FACTOR || first_live_primary != Some(&io.me) {
+        if replication_factor == UNKNOWN_REPLICATION_FACTOR || first_live_primary != Some(&io.me) {
             return;
         }
         if self.queued_count >= MAX_QUEUED_ITEMS {
@@ -214,15 +216,16 @@ impl ExpiredItems {
         io: &Io<'_>,
     ) -> Option<(Partition, ReplicationFactor, BTreeMap<ItemKey, u64>)> {
         let now_ms = io.now.monotonic_ms;
-        let due = self.queues.iter_mut().filter(|(_, queue)| queue.due_ms <= now_ms);
-        let (&partition, queue) = due.min_by_key(|(_, queue)| queue.due_ms)?;
-        let class = io.cluster.replication_class_of(queue.items.first_key_value()?.0.table());
+        let due_queues = self.queues.iter_mut().filter(|(_, queue)| queue.due_ms <= now_ms);
+        let (&partition, queue) = due_queues.min_by_key(|(_, queue)| queue.due_ms)?;
+        let replication_factor =
+            io.cluster.replication_factor_of(queue.items.first_key_value()?.0.table());
         let mut items = BTreeMap::new();
         while items.len() < EXPIRY_BATCH_SIZE
-            && let Some(next) = queue.items.first_entry()
-            && io.cluster.replication_class_of(next.key().table()) == class
+            && let Some(next_entry) = queue.items.first_entry()
+            && io.cluster.replication_factor_of(next_entry.key().table()) == replication_factor
         {
-            let (key, at_us) = next.remove_entry();
+            let (key, at_us) = next_entry.remove_entry();
             items.insert(key, at_us);
         }
         self.queued_count -= items.len();
@@ -233,7 +236,7 @@ impl ExpiredItems {
             self.last_batch_ms.retain(|_, at_ms| *at_ms + PARTITION_COOLDOWN_MS > now_ms);
             self.last_batch_ms.insert(partition, now_ms);
         }
-        Some((partition, class, items))
+        Some((partition, replication_factor, items))
     }
 
     /// Starts the next due batch by reading its rows, if no batch is in progress and the budget
@@ -250,7 +253,7 @@ impl ExpiredItems {
         let Some(ring) = io.cluster.stable_ring() else {
             return;
         };
-        let Some((partition, class, candidates)) = self.take_next_batch(io) else {
+        let Some((partition, replication_factor, candidates)) = self.take_next_batch(io) else {
             return;
         };
         let keys = candidates.keys().cloned().collect();
@@ -258,7 +261,7 @@ impl ExpiredItems {
         self.batch = Some(ExpiryBatch {
             batch_id,
             partition,
-            primaries: primaries(ring, partition, class).to_vec(),
+            primaries: primaries(ring, partition, replication_factor).to_vec(),
             candidates,
             items: Vec::new(),
             votes: Vec::new(),
@@ -298,13 +301,13 @@ impl ExpiredItems {
             self.batch = None;
             return self.schedule_retry(io, partition, candidates.into_keys());
         };
-        if let Some((last, _)) = rows.last().filter(|_| !done) {
+        if let Some((last_key, _)) = rows.last().filter(|_| !done) {
             // The read hit its byte limit, so requeue the unread items.
-            let mut unread = batch.candidates.split_off(last);
-            unread.remove(last);
+            let mut unread_items = batch.candidates.split_off(last_key);
+            unread_items.remove(last_key);
             let queue = self.queues.entry(batch.partition).or_default();
             let previous_len = queue.items.len();
-            queue.items.append(&mut unread);
+            queue.items.append(&mut unread_items);
             self.queued_count += queue.items.len() - previous_len;
         }
         let timing = StepTiming { started_ms: batch.started_ms, now_ms: io.now.monotonic_ms };
@@ -332,9 +335,10 @@ impl ExpiredItems {
             partition: batch.partition,
             items: items.collect(),
         };
-        let others = batch.primaries.iter().copied();
-        let others = others.filter(|node| *node != io.me && io.cluster.is_up(*node));
-        batch.pending_nodes = others.collect();
+        let other_primaries = batch.primaries.iter().copied();
+        let other_primaries =
+            other_primaries.filter(|node| *node != io.me && io.cluster.is_up(*node));
+        batch.pending_nodes = other_primaries.collect();
         send_to_pending_nodes(io, batch, &request);
         if batch.pending_nodes.is_empty() {
             self.finish_phase(io);
@@ -393,10 +397,10 @@ impl ExpiredItems {
         if !batch.is_removing {
             let votes = std::mem::take(&mut batch.votes).into_iter();
             let items = std::mem::take(&mut batch.items).into_iter();
-            let (votes, unconfirmed): (Vec<_>, Vec<_>) =
+            let (votes, unconfirmed_items): (Vec<_>, Vec<_>) =
                 items.zip(votes).partition(|(_, votes)| *votes >= quorum);
-            let unconfirmed = unconfirmed.into_iter().map(|((key, ..), _)| key);
-            self.schedule_retry(io, batch.partition, unconfirmed);
+            let unconfirmed_items = unconfirmed_items.into_iter().map(|((key, ..), _)| key);
+            self.schedule_retry(io, batch.partition, unconfirmed_items);
             let rows = votes.into_iter().map(|((key, _, tombstone), _)| (key, tombstone));
             let rows: Vec<_> = rows.collect();
             if !rows.is_empty() {
@@ -405,7 +409,8 @@ impl ExpiredItems {
                 batch.deadline_ms = io.now.monotonic_ms + RESPONSE_TIMEOUT_MS;
                 let remove_request =
                     AntiEntropyRequest::PushRows { partition: batch.partition, rows };
-                // Replicas that are down get the tombstones later through anti-entropy.
+                // Send the removal only to live primaries. The others get the tombstones later
+                // through anti-entropy.
                 let primaries = batch.primaries.iter().copied();
                 let live_primaries =
                     primaries.filter(|node| *node == io.me || io.cluster.is_up(*node));

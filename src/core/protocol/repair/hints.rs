@@ -18,9 +18,9 @@ use crate::message::{Message, Rejection};
 /// Delivery state of the hints that this node holds for other nodes.
 #[derive(Default)]
 pub(crate) struct HintedHandoff {
-    deliveries: HintScheduler,
+    scheduler: HintScheduler,
     last_poll_ms: u64,
-    /// Whether hints are ready for delivery and wait only for the background budget.
+    /// Whether hints are ready for delivery, but are delayed by the throttling of background work.
     awaits_budget: bool,
     /// Number of outstanding store requests to delete hints.
     deletes_in_flight: usize,
@@ -33,12 +33,12 @@ pub(crate) struct HintedHandoff {
 impl HintedHandoff {
     /// Returns the approximate number of hints held for `node`.
     pub fn count_for(&self, node: NodeId) -> u64 {
-        self.deliveries.hint_count(node)
+        self.scheduler.hint_count(node)
     }
 
     /// Returns the approximate total number of hints held.
     pub fn total(&self) -> u64 {
-        self.deliveries.total()
+        self.scheduler.total()
     }
 
     /// Returns how long the hint backlog has been continuously non-empty, in milliseconds.
@@ -50,12 +50,12 @@ impl HintedHandoff {
     /// Records that one new hint was stored for each of `targets`.
     pub fn on_hints_stored(&mut self, io: &mut Io<'_>, targets: &[NodeId]) {
         io.counters.hints_stored += targets.len() as u64;
-        self.deliveries.on_added(targets);
+        self.scheduler.on_added(targets);
     }
 
     /// Resumes hint delivery to a node that came back up.
     pub fn on_node_up(&mut self, node: NodeId) {
-        self.deliveries.on_node_up(node);
+        self.scheduler.on_node_up(node);
     }
 
     /// Schedules a recount of hints after a corrupt row was replaced. The row's hints were skipped
@@ -96,7 +96,7 @@ impl HintedHandoff {
     pub fn on_counts_loaded(&mut self, reply: StoreResult) {
         if let Ok(StoreReply::HintCounts(counts)) = reply {
             self.counts_loaded = true;
-            self.deliveries.on_counts(&counts);
+            self.scheduler.on_counts(&counts);
         }
     }
 
@@ -105,7 +105,7 @@ impl HintedHandoff {
     fn deliver(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         self.awaits_budget = false;
-        if self.deliveries.total() == 0 {
+        if self.scheduler.total() == 0 {
             return;
         }
         if !io.budget.may_start_step(BackgroundTask::HintedHandoff, now_ms) {
@@ -115,11 +115,12 @@ impl HintedHandoff {
         let membership = &io.cluster.membership;
         let max_targets = io.budget.step_size(usize::MAX, 1);
         // Hints for removed nodes are loaded too, so that they can be deleted.
-        let due_targets = self.deliveries.start_due_batches(now_ms, max_targets, |node| {
+        let due_targets = self.scheduler.start_due_batches(now_ms, max_targets, |node| {
             membership.is_removed(node)
                 || membership.is_up(node) && membership.address(node).is_some()
         });
-        // If the limit was reached, more targets may be due.
+        // Try again on the next tick if `max_targets` was reached, since more nodes may have hints
+        // due.
         self.awaits_budget = !due_targets.is_empty() && due_targets.len() == max_targets;
         for target in due_targets {
             io.budget.start_step(BackgroundTask::HintedHandoff, now_ms);
@@ -136,23 +137,23 @@ impl HintedHandoff {
         reply: StoreResult<Vec<Hint>>,
     ) {
         let Ok(mut hints) = reply else {
-            return self.deliveries.on_failed(target, None);
+            return self.scheduler.on_failed(target, None);
         };
         if io.cluster.membership.is_removed(target) {
             // Discard the hints of a removed node. The new primaries get the items by partition
             // transfer, and any rows left here are handed off as misplaced.
             hints.iter_mut().for_each(|hint| hint.row = None);
         }
-        let obsolete_hints = self.deliveries.on_loaded(target, &hints);
+        let obsolete_hints = self.scheduler.on_loaded(target, &hints);
         self.delete_hints(io, obsolete_hints);
         for Hint { id: hint, partition, key, row } in hints {
             let Some(row) = row else { continue };
-            let delivered =
+            let delivered_hint =
                 DeliveredHint { id: hint, partition, key: key.clone(), hash: Some(row.set.hash()) };
             if is_planted(PlantedBug::HintDroppedEarly) {
-                self.delete_hints(io, vec![delivered.clone()]);
+                self.delete_hints(io, vec![delivered_hint.clone()]);
             }
-            io.send_rpc(target, PendingRpc::Hint(delivered), |id| Message::Write {
+            io.send_rpc(target, PendingRpc::Hint(delivered_hint), |id| Message::Write {
                 id,
                 partition,
                 key,
@@ -168,48 +169,48 @@ impl HintedHandoff {
         &mut self,
         io: &mut Io<'_>,
         target: NodeId,
-        delivered: DeliveredHint,
+        delivered_hint: DeliveredHint,
         response: Result<(), Rejection>,
     ) {
         match response {
             Ok(()) => {
                 io.counters.hints_delivered += 1;
-                self.deliveries.on_delivered(target, delivered);
+                self.scheduler.on_delivered(target, delivered_hint);
             }
-            Err(_) => self.on_lost(target, &delivered),
+            Err(_) => self.on_lost(target, &delivered_hint),
         }
         self.finish_batches(io);
     }
 
     /// Marks a hint's delivery as failed because the target will not respond.
-    pub fn on_lost(&mut self, target: NodeId, delivered: &DeliveredHint) {
-        self.deliveries.on_failed(target, Some(delivered.id));
+    pub fn on_lost(&mut self, target: NodeId, delivered_hint: &DeliveredHint) {
+        self.scheduler.on_failed(target, Some(delivered_hint.id));
     }
 
     /// Deletes the delivered hints of finished batches. The next batch is loaded once the store has
     /// deleted them.
     fn finish_batches(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        for (started_ms, delivered) in self.deliveries.take_finished_batches(now_ms) {
+        for (started_ms, delivered_hints) in self.scheduler.take_finished_batches(now_ms) {
             let timing = StepTiming { started_ms, now_ms };
-            io.budget.finish_step(BackgroundTask::HintedHandoff, delivered.len(), 0, timing);
-            self.delete_hints(io, delivered);
+            io.budget.finish_step(BackgroundTask::HintedHandoff, delivered_hints.len(), 0, timing);
+            self.delete_hints(io, delivered_hints);
         }
     }
 
     /// Deletes hints from the store. If this node is not a primary of the item in any layout that
     /// receives writes, the row is deleted with its last hint.
-    fn delete_hints(&mut self, io: &mut Io<'_>, delivered: Vec<DeliveredHint>) {
-        let mut by_file = BTreeMap::<u32, Vec<_>>::new();
-        for DeliveredHint { id, partition, key, hash } in delivered {
+    fn delete_hints(&mut self, io: &mut Io<'_>, delivered_hints: Vec<DeliveredHint>) {
+        let mut hints_by_file = BTreeMap::<u32, Vec<_>>::new();
+        for DeliveredHint { id, partition, key, hash } in delivered_hints {
             let cluster = io.cluster;
             // Keep the row if its table or the ring is unknown.
             let is_misplaced = !cluster.write_rings().is_empty()
-                && cluster.is_misplaced(partition, cluster.replication_class_of(key.table()));
+                && cluster.is_misplaced(partition, cluster.replication_factor_of(key.table()));
             let hint = (id, partition, key, hash.filter(|_| is_misplaced));
-            by_file.entry(id.file).or_default().push(hint);
+            hints_by_file.entry(id.file).or_default().push(hint);
         }
-        for hints in by_file.into_values() {
+        for hints in hints_by_file.into_values() {
             self.deletes_in_flight += 1;
             io.store(Job::HintDrop, StoreRequest::DropHints { hints });
         }

@@ -9,40 +9,40 @@ use kinfold_causality::evicted_keys::{RETENTION_MS, RETENTION_PERIODS};
 use crate::effect::{StoreReply, StoreRequest, StoreResult};
 use crate::io::{Io, Job};
 
-/// Duration of one generation of evicted idempotency keys.
-const GENERATION_MS: u64 = RETENTION_MS / RETENTION_PERIODS;
-/// Delay between two batches of key deletions.
+/// Duration of one retention period. The store groups evicted idempotency keys by period, and
+/// deletes one period at a time.
+const RETENTION_PERIOD_MS: u64 = RETENTION_MS / RETENTION_PERIODS;
+/// Delay between two batches of idempotency key deletions.
 const BATCH_DELAY_MS: u64 = 1_000;
 
 /// Schedules the store requests that expire evicted idempotency keys.
 #[derive(Default)]
 pub(crate) struct IdempotencyKeyExpiry {
-    /// When the next key generation starts. `None` before the first tick.
-    next_generation_ms: Option<u64>,
-    /// When to delete the next batch of expired keys, if more may remain.
+    /// When the next retention period of evicted idempotency keys starts. `None` before the first
+    /// tick.
+    next_period_ms: Option<u64>,
+    /// When to delete the next batch of expired idempotency keys, if more may remain.
     next_batch_ms: Option<u64>,
 }
 
 impl IdempotencyKeyExpiry {
-    /// Starts a new key generation or deletes another batch of expired keys, if either is due.
+    /// Starts a new retention period or deletes another batch of expired idempotency keys, if
+    /// either is due.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        let starts_generation =
-            now_ms >= *self.next_generation_ms.get_or_insert(now_ms + GENERATION_MS);
-        if starts_generation {
-            self.next_generation_ms = Some(now_ms + GENERATION_MS);
+        let starts_period =
+            now_ms >= *self.next_period_ms.get_or_insert(now_ms + RETENTION_PERIOD_MS);
+        if starts_period {
+            self.next_period_ms = Some(now_ms + RETENTION_PERIOD_MS);
         } else if self.next_batch_ms.is_none_or(|next_batch_ms| now_ms < next_batch_ms) {
             return;
         }
         self.next_batch_ms = None;
-        io.store(
-            Job::ExpireIdempotencyKeys,
-            StoreRequest::ExpireIdempotencyKeys { starts_period: starts_generation },
-        );
+        io.store(Job::ExpireIdempotencyKeys, StoreRequest::ExpireIdempotencyKeys { starts_period });
     }
 
-    /// Schedules another batch if the store deleted any keys. After a failure, the remaining keys
-    /// are deleted when the next generation starts.
+    /// Schedules another batch if the store reports that more idempotency keys may need deleting.
+    /// After a failure, the remaining keys are deleted when the next retention period starts.
     pub fn on_keys_expired(&mut self, io: &mut Io<'_>, reply: &StoreResult) {
         if let Ok(StoreReply::Count(1..)) = reply {
             self.next_batch_ms = Some(io.now.monotonic_ms + BATCH_DELAY_MS);

@@ -51,8 +51,7 @@ struct QueuedRow {
 pub(crate) struct IngestQueue {
     queue: VecDeque<QueuedRow>,
     writes_in_flight: usize,
-    /// When the current batch was submitted to the store. The next field is when its first row was
-    /// received.
+    /// When the current batch of rows was submitted to the store, on the monotonic clock.
     batch_started_ms: u64,
     batch_received_ms: u64,
     /// Number of rows in the current batch.
@@ -104,7 +103,7 @@ impl IngestQueue {
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let under_load = io.budget.is_under_load();
-        let Some(first) = self.queue.front() else {
+        let Some(first_row) = self.queue.front() else {
             return;
         };
         if under_load && self.writes_in_flight > 0
@@ -115,14 +114,14 @@ impl IngestQueue {
         io.budget.start_step(BackgroundTask::RowIngest, now_ms);
         if self.writes_in_flight == 0 {
             self.batch_started_ms = now_ms;
-            self.batch_received_ms = first.received_ms;
+            self.batch_received_ms = first_row.received_ms;
             self.batch_rows = 0;
             self.batch_bytes = 0;
         }
-        let mut next = self.queue.iter().take(INGEST_BATCH_EMPTY_ROWS);
+        let mut upcoming_rows = self.queue.iter().take(INGEST_BATCH_EMPTY_ROWS);
         let (mut rows_left, mut bytes_left) = match under_load {
             false => (usize::MAX, u64::MAX),
-            true if next.any(|row| row.set.has_versions()) => {
+            true if upcoming_rows.any(|row| row.set.has_versions()) => {
                 (INGEST_BATCH_ROWS, INGEST_BATCH_BYTES)
             }
             true => (INGEST_BATCH_EMPTY_ROWS, INGEST_BATCH_BYTES),
@@ -248,8 +247,8 @@ mod tests {
             node.node_state.budget.on_request();
             node.advance_time(5);
             ingest.tick(&mut node.io());
-            let stored = complete_store_requests(&mut node, &mut ingest);
-            batch_sizes.extend((stored > 0).then_some(stored));
+            let stored_count = complete_store_requests(&mut node, &mut ingest);
+            batch_sizes.extend((stored_count > 0).then_some(stored_count));
         }
         assert_eq!(batch_sizes, [INGEST_BATCH_ROWS; 3]);
         // The three batches would take 15 ms unthrottled; the first two are each followed by a
@@ -290,8 +289,8 @@ mod tests {
         ingest.enqueue(&mut node.io(), PEER, Partition(1), rows(10));
         assert!(ingest.has_rows_received_by(Partition(1), batch_received_ms));
         assert!(!ingest.has_rows_received_by(Partition(1), batch_received_ms - 1));
-        // Writes in flight block every partition, because only queued rows are tracked by
-        // partition.
+        // In-flight writes block tombstone GC in every partition, because only queued rows are
+        // tracked by partition.
         assert!(ingest.has_rows_received_by(Partition(2), batch_received_ms));
         ingest.writes_in_flight = 0;
         assert!(ingest.has_rows_received_by(Partition(1), batch_received_ms));

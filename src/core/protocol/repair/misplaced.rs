@@ -44,17 +44,18 @@ enum HandoffStage {
 #[derive(Debug)]
 struct PartitionHandoff {
     partition: Partition,
-    class: ReplicationFactor,
+    replication_factor: ReplicationFactor,
     /// The primaries that have not confirmed the batch yet. The front one is being contacted.
     pending_primaries: VecDeque<NodeId>,
     cursor: Option<ItemKey>,
-    /// Whether this is the partition's last batch.
+    /// Whether the current batch of misplaced items is the partition's last.
     is_last_batch: bool,
     items: Vec<(ItemKey, StateHash)>,
-    /// Keys that the current primary does not hold in the offered state.
+    /// Item keys for which the primary being contacted lacks this node's state.
     missing_keys: Vec<ItemKey>,
     stage: HandoffStage,
-    /// Identifies the current step, so that responses to earlier steps are ignored.
+    /// Id of the handoff's outstanding store or peer request. Responses with an earlier id are
+    /// ignored.
     step_id: u64,
     deadline_ms: u64,
     bytes_sent: u64,
@@ -63,9 +64,11 @@ struct PartitionHandoff {
 /// Counts the local items in partitions that this node does not own, including those held as a
 /// fallback for a primary that is down.
 pub(crate) fn count_misplaced_items(cluster: &ClusterView, trees: &MerkleTrees) -> u64 {
-    let non_empty = trees.non_empty_trees();
-    non_empty
-        .filter(|(partition, class, _)| cluster.is_misplaced(*partition, *class))
+    let non_empty_trees = trees.non_empty_trees();
+    non_empty_trees
+        .filter(|(partition, replication_factor, _)| {
+            cluster.is_misplaced(*partition, *replication_factor)
+        })
         .map(|(_, _, items)| items)
         .sum()
 }
@@ -75,9 +78,9 @@ pub(crate) fn count_misplaced_items(cluster: &ClusterView, trees: &MerkleTrees) 
 pub(crate) struct MisplacedHandoff {
     handoff: Option<PartitionHandoff>,
     not_before_ms: u64,
-    /// The partition and replication factor last attempted. Round-robin order keeps a failing one
-    /// from starving the others.
-    last_tree: Option<(Partition, ReplicationFactor)>,
+    /// The partition and replication factor of the latest handoff attempt. Partitions take turns,
+    /// so that a failing handoff cannot starve the others.
+    last_attempted_tree: Option<(Partition, ReplicationFactor)>,
 }
 
 impl MisplacedHandoff {
@@ -92,7 +95,8 @@ impl MisplacedHandoff {
         self.handoff.is_none()
     }
 
-    /// Returns the current stage, or `None` if `step_id` is stale.
+    /// Returns the handoff's stage, or `None` if `step_id` is not the id of the outstanding
+    /// request.
     fn stage(&self, step_id: u64) -> Option<HandoffStage> {
         let handoff = self.handoff.as_ref();
         handoff.filter(|handoff| handoff.step_id == step_id).map(|handoff| handoff.stage)
@@ -123,10 +127,12 @@ impl MisplacedHandoff {
         };
         let candidates: Vec<(Partition, ReplicationFactor)> = trees
             .non_empty_trees()
-            .map(|(partition, class, _)| (partition, class))
-            .filter(|&(partition, class)| cluster.is_misplaced(partition, class))
-            .filter(|&(partition, class)| {
-                let mut primaries = primaries(ring, partition, class).iter();
+            .map(|(partition, replication_factor, _)| (partition, replication_factor))
+            .filter(|&(partition, replication_factor)| {
+                cluster.is_misplaced(partition, replication_factor)
+            })
+            .filter(|&(partition, replication_factor)| {
+                let mut primaries = primaries(ring, partition, replication_factor).iter();
                 primaries.all(|&primary| cluster.is_up(primary))
             })
             .collect();
@@ -139,15 +145,15 @@ impl MisplacedHandoff {
         }
         let next = candidates
             .iter()
-            .find(|candidate| Some(**candidate) > self.last_tree)
+            .find(|candidate| Some(**candidate) > self.last_attempted_tree)
             .or_else(|| candidates.first());
-        let Some(&(partition, class)) = next else {
+        let Some(&(partition, replication_factor)) = next else {
             return;
         };
-        self.last_tree = Some((partition, class));
+        self.last_attempted_tree = Some((partition, replication_factor));
         self.handoff = Some(PartitionHandoff {
             partition,
-            class,
+            replication_factor,
             pending_primaries: VecDeque::new(),
             cursor: None,
             is_last_batch: false,
@@ -161,14 +167,14 @@ impl MisplacedHandoff {
         self.list_next_batch(io);
     }
 
-    /// Ends the current handoff. A later one picks up any remaining rows.
+    /// Ends the current handoff. A later handoff picks up any remaining rows.
     fn stop(&mut self, io: &Io<'_>) {
         self.handoff = None;
         self.not_before_ms = io.now.monotonic_ms + POLL_INTERVAL_MS;
     }
 
-    /// Moves the handoff to `stage` with a new step id and deadline. Returns `None` if no handoff
-    /// is in progress.
+    /// Moves the handoff to `stage`, with a new id and deadline for that stage's request. Returns
+    /// `None` if no handoff is in progress.
     fn start_step(
         &mut self,
         io: &mut Io<'_>,
@@ -180,8 +186,8 @@ impl MisplacedHandoff {
             stage,
             HandoffStage::ListItems | HandoffStage::ReadRows | HandoffStage::DeleteRows
         ) {
-            // Only local store work is charged to the budget; the other stages run on the
-            // primaries.
+            // Charge only local store work to the background I/O budget; the other stages run on
+            // the primaries.
             io.budget.start_step(BackgroundTask::MisplacedHandoff, now_ms);
         }
         handoff.stage = stage;
@@ -202,7 +208,7 @@ impl MisplacedHandoff {
         io.store(Job::MisplacedHandoff(step_id), request);
     }
 
-    /// Advances the handoff with the store's reply to the current step.
+    /// Advances the handoff with the store's reply to the request identified by `step_id`.
     pub fn on_store_reply(&mut self, io: &mut Io<'_>, step_id: u64, reply: StoreResult) {
         let handoff = self.handoff.as_ref().filter(|handoff| handoff.step_id == step_id);
         let Some((stage, deadline_ms)) =
@@ -226,8 +232,8 @@ impl MisplacedHandoff {
             (HandoffStage::ReadRows, Ok(StoreReply::Rows { rows, done })) => {
                 self.push_rows(io, rows, done)
             }
-            (HandoffStage::DeleteRows, Ok(StoreReply::RowsDeleted(dropped))) => {
-                io.counters.misplaced_rows_moved += dropped.len() as u64;
+            (HandoffStage::DeleteRows, Ok(StoreReply::RowsDeleted(deleted_rows))) => {
+                io.counters.misplaced_rows_moved += deleted_rows.len() as u64;
                 self.finish_batch(io);
             }
             (_, _) => self.stop(io),
@@ -242,23 +248,28 @@ impl MisplacedHandoff {
         handoff.cursor = leaves.last().map(|leaf| leaf.key.clone()).or(handoff.cursor);
         handoff.is_last_batch = done;
         if leaves.iter().any(|leaf| leaf.hash.is_none()) {
-            // A corrupt row cannot be handed off. Request a partition scrub, which deals with it.
+            // Request a partition scrub to repair or delete the corrupt row, which cannot be handed
+            // off.
             io.queue_event(InternalEvent::ScrubPartition(handoff.partition));
         }
         handoff.items = leaves
             .into_iter()
-            .filter(|leaf| cluster.replication_class_of(leaf.key.table()) == handoff.class)
+            .filter(|leaf| {
+                cluster.replication_factor_of(leaf.key.table()) == handoff.replication_factor
+            })
             .filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash)))
             .collect();
         let ring = cluster.stable_ring();
-        let primaries = ring.map(|ring| primaries(ring, handoff.partition, handoff.class));
+        let primaries =
+            ring.map(|ring| primaries(ring, handoff.partition, handoff.replication_factor));
         handoff.pending_primaries = primaries.into_iter().flatten().copied().collect();
-        // The layout may have changed in the meantime, so this node may now own the partition.
+        // Recheck that the rows are misplaced: a layout change may have made this node a primary of
+        // the partition.
         let is_misplaced =
             !handoff.pending_primaries.is_empty() && !handoff.pending_primaries.contains(&io.me);
-        let (empty, is_last_batch) = (handoff.items.is_empty(), handoff.is_last_batch);
+        let (is_batch_empty, is_last_batch) = (handoff.items.is_empty(), handoff.is_last_batch);
         self.handoff = is_misplaced.then_some(handoff);
-        match (empty, is_last_batch) {
+        match (is_batch_empty, is_last_batch) {
             (false, _) => self.query_next_primary(io),
             (true, false) => self.list_next_batch(io),
             (true, true) => self.stop(io),
@@ -271,8 +282,8 @@ impl MisplacedHandoff {
             return;
         };
         match rows.last() {
-            Some((last, _)) if !done => {
-                let last_read_index = handoff.missing_keys.iter().position(|key| key == last);
+            Some((last_key, _)) if !done => {
+                let last_read_index = handoff.missing_keys.iter().position(|key| key == last_key);
                 handoff
                     .missing_keys
                     .drain(..last_read_index.map_or(handoff.missing_keys.len(), |index| index + 1));
@@ -307,7 +318,8 @@ impl MisplacedHandoff {
         } else if delay_ms > 0
             || !io.budget.may_start_step(BackgroundTask::MisplacedHandoff, now_ms)
         {
-            // A new handoff picks up the remaining rows after the delay.
+            // End this handoff to throttle the transfer. A new handoff picks up the remaining rows
+            // after the delay.
             self.handoff = None;
             self.not_before_ms = now_ms + delay_ms;
         } else {
@@ -364,7 +376,7 @@ impl MisplacedHandoff {
         io.store(Job::MisplacedHandoff(step_id), request);
     }
 
-    /// Advances the handoff with a primary's response to the current step.
+    /// Advances the handoff with a primary's response to the request identified by `step_id`.
     pub fn on_response(&mut self, io: &mut Io<'_>, step_id: u64, response: AntiEntropyResult) {
         let stage = self.stage(step_id);
         let (Some(stage), Some(handoff)) = (stage, &mut self.handoff) else {
@@ -386,7 +398,7 @@ impl MisplacedHandoff {
         }
     }
 
-    /// Aborts the handoff if the current step's request or response was lost.
+    /// Aborts the handoff after its outstanding peer request, or the response, was lost.
     pub fn on_lost(&mut self, io: &mut Io<'_>, step_id: u64) {
         if self.stage(step_id).is_some() {
             self.stop(io);

@@ -31,15 +31,17 @@ struct RebuildTask {
     /// Whether a tree comparison or anti-entropy session with the peer is in progress.
     in_flight: bool,
     not_before_ms: u64,
-    /// True if the task syncs a layout, false if it repairs corrupt rows.
-    for_layout: bool,
-    /// When the task was created. Sessions that started earlier do not complete it.
+    /// True if the task fetches data that the partition layout assigns to this node, false if the
+    /// task repairs corrupt rows.
+    is_layout_sync: bool,
+    /// When the task was created. Only an anti-entropy session started since then completes the
+    /// task.
     created_ms: u64,
 }
 
 impl RebuildTask {
-    fn new(for_layout: bool, created_ms: u64) -> Self {
-        RebuildTask { in_flight: false, not_before_ms: 0, for_layout, created_ms }
+    fn new(is_layout_sync: bool, created_ms: u64) -> Self {
+        RebuildTask { in_flight: false, not_before_ms: 0, is_layout_sync, created_ms }
     }
 }
 
@@ -62,16 +64,16 @@ pub(crate) struct SyncedLayout {
 /// This node's outstanding rebuild tasks.
 #[derive(Default)]
 pub(crate) struct Rebuild {
-    /// The layout version that is being synced, if any.
+    /// Version of the partition layout whose data this node is fetching, if any.
     version: Option<u64>,
     tasks: BTreeMap<SyncTarget, RebuildTask>,
-    /// Initial number of tasks for the layout, per peer.
+    /// Number of rebuild tasks originally planned per source peer, for progress reporting.
     task_totals: BTreeMap<NodeId, u64>,
     /// Partitions with corrupt rows that have been synced with every other primary.
-    repair_attempted: BTreeSet<Partition>,
+    repair_attempted_partitions: BTreeSet<Partition>,
     /// Whether the layout's tasks changed since the last call to
     /// [`Rebuild::take_incomplete_partitions`].
-    has_changed: bool,
+    layout_tasks_changed: bool,
 }
 
 impl Rebuild {
@@ -79,8 +81,9 @@ impl Rebuild {
     pub fn transfers(&self) -> Vec<TransferProgress> {
         let pending_count = |peer: NodeId| {
             let tasks = self.tasks.iter();
-            tasks.filter(|(peer_tree, task)| task.for_layout && peer_tree.peer == peer).count()
-                as u64
+            tasks
+                .filter(|(sync_target, task)| task.is_layout_sync && sync_target.peer == peer)
+                .count() as u64
         };
         self.task_totals
             .iter()
@@ -95,17 +98,23 @@ impl Rebuild {
     /// Returns the partitions that are still missing data for the layout. Returns `None` if nothing
     /// changed since the last call, and `Some(None)` if the set is not known.
     pub fn take_incomplete_partitions(&mut self) -> Option<Option<BTreeSet<Partition>>> {
-        let incomplete = || {
-            let tasks = self.tasks.iter().filter(|(_, task)| task.for_layout);
-            tasks.map(|(peer_tree, _)| peer_tree.partition).collect()
+        let incomplete_partitions = || {
+            let tasks = self.tasks.iter().filter(|(_, task)| task.is_layout_sync);
+            tasks.map(|(sync_target, _)| sync_target.partition).collect()
         };
-        std::mem::take(&mut self.has_changed).then(|| self.version.map(|_| incomplete()))
+        std::mem::take(&mut self.layout_tasks_changed)
+            .then(|| self.version.map(|_| incomplete_partitions()))
     }
 
     /// Handles the result of syncing a Merkle tree with a peer. `started_ms` is when the successful
     /// comparison started, or `None` if it failed.
-    pub fn on_compared(&mut self, io: &mut Io<'_>, peer_tree: SyncTarget, started_ms: Option<u64>) {
-        let Some(task) = self.tasks.get_mut(&peer_tree) else {
+    pub fn on_compared(
+        &mut self,
+        io: &mut Io<'_>,
+        sync_target: SyncTarget,
+        started_ms: Option<u64>,
+    ) {
+        let Some(task) = self.tasks.get_mut(&sync_target) else {
             return;
         };
         let Some(started_ms) = started_ms else {
@@ -117,46 +126,46 @@ impl Rebuild {
             task.in_flight = false;
             return;
         }
-        let for_layout = task.for_layout;
-        self.remove_task(peer_tree);
-        let partition = peer_tree.partition;
+        let is_layout_sync = task.is_layout_sync;
+        self.remove_task(sync_target);
+        let partition = sync_target.partition;
         let is_pending_repair = |(other, task): (&SyncTarget, &RebuildTask)| {
-            other.partition == partition && !task.for_layout
+            other.partition == partition && !task.is_layout_sync
         };
-        if !for_layout
+        if !is_layout_sync
             && !self.tasks.iter().any(is_pending_repair)
-            && self.repair_attempted.insert(partition)
+            && self.repair_attempted_partitions.insert(partition)
         {
             // Rescan the partition to check whether the corrupt rows were replaced.
             io.queue_event(InternalEvent::ScrubPartition(partition));
         }
     }
 
-    fn remove_task(&mut self, peer_tree: SyncTarget) {
-        let task = self.tasks.remove(&peer_tree);
-        self.has_changed |= task.is_some_and(|task| task.for_layout);
+    fn remove_task(&mut self, sync_target: SyncTarget) {
+        let task = self.tasks.remove(&sync_target);
+        self.layout_tasks_changed |= task.is_some_and(|task| task.is_layout_sync);
     }
 
     /// Schedules repair from the other primaries for the corrupt rows found by a full partition
     /// scan. Deletes a row if no other primary has it or this node is not its primary, because a
     /// permanent read error would also block new writes to the item.
     pub fn on_corrupt_rows(&mut self, io: &mut Io<'_>, partition: Partition, rows: Vec<ItemKey>) {
-        let all_peers_tried = self.repair_attempted.remove(&partition);
+        let all_peers_tried = self.repair_attempted_partitions.remove(&partition);
         let cluster = io.cluster;
         let is_unrecoverable = |key: &ItemKey| {
-            let class = cluster.replication_class_of(key.table());
-            let owned =
-                class == UNKNOWN_REPLICATION_FACTOR || !cluster.is_misplaced(partition, class);
-            all_peers_tried || !owned
+            let replication_factor = cluster.replication_factor_of(key.table());
+            let is_owned = replication_factor == UNKNOWN_REPLICATION_FACTOR
+                || !cluster.is_misplaced(partition, replication_factor);
+            all_peers_tried || !is_owned
         };
-        let (unrecoverable, repairable): (Vec<_>, Vec<_>) =
+        let (unrecoverable_keys, repairable_keys): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(is_unrecoverable);
-        if !repairable.is_empty() {
+        if !repairable_keys.is_empty() {
             self.schedule_repair(io, partition);
         }
-        if !unrecoverable.is_empty() && cluster.stable_ring().is_some() {
-            io.counters.rows_unrecoverable += unrecoverable.len() as u64;
-            let request = StoreRequest::DeleteCorruptRows { partition, keys: unrecoverable };
+        if !unrecoverable_keys.is_empty() && cluster.stable_ring().is_some() {
+            io.counters.rows_unrecoverable += unrecoverable_keys.len() as u64;
+            let request = StoreRequest::DeleteCorruptRows { partition, keys: unrecoverable_keys };
             io.store(Job::DeleteCorruptRows, request);
         }
     }
@@ -166,15 +175,15 @@ impl Rebuild {
         let Some(ring) = io.cluster.ring() else {
             return;
         };
-        for &class in io.cluster.replication_classes() {
-            let primaries = primaries(ring, partition, class);
+        for &replication_factor in io.cluster.replication_factors() {
+            let primaries = primaries(ring, partition, replication_factor);
             if !primaries.contains(&io.me) {
                 continue;
             }
             for &peer in primaries.iter().filter(|node| **node != io.me) {
-                let peer_tree = SyncTarget::new(peer, partition, class);
+                let sync_target = SyncTarget::new(peer, partition, replication_factor);
                 let task = RebuildTask::new(false, io.now.monotonic_ms);
-                self.tasks.entry(peer_tree).or_insert(task);
+                self.tasks.entry(sync_target).or_insert(task);
             }
         }
     }
@@ -193,12 +202,12 @@ impl Rebuild {
         self.drop_unowned_tasks(io);
         self.drop_dead_sources(io);
         self.start_comparisons(io, trees);
-        if self.version.is_none() || self.tasks.values().any(|task| task.for_layout) {
+        if self.version.is_none() || self.tasks.values().any(|task| task.is_layout_sync) {
             return None;
         }
         let version = self.version.take()?;
         self.task_totals.clear();
-        self.has_changed = true;
+        self.layout_tasks_changed = true;
         let layout = io.cluster.ring()?.layout();
         (layout.version() == version).then(|| SyncedLayout { version, digest: layout.digest() })
     }
@@ -217,25 +226,27 @@ impl Rebuild {
         let mut rings = cluster.write_rings().iter();
         let synced_ring = rings.find(|ring| ring.layout().version() == synced_version);
         self.version = Some(version);
-        self.has_changed = true;
+        self.layout_tasks_changed = true;
         self.task_totals.clear();
-        self.tasks.retain(|_, task| !task.for_layout);
+        self.tasks.retain(|_, task| !task.is_layout_sync);
         for partition in (0..newest_ring.layout().partitions()).map(Partition) {
-            for &class in cluster.replication_classes() {
+            for &replication_factor in cluster.replication_factors() {
                 let has_data = synced_ring.is_some_and(|synced_ring| {
-                    primaries(synced_ring, partition, class).contains(&io.me)
+                    primaries(synced_ring, partition, replication_factor).contains(&io.me)
                 });
                 let has_data = has_data || is_planted(PlantedBug::RebuildSkipped);
-                if has_data || !primaries(newest_ring, partition, class).contains(&io.me) {
+                if has_data
+                    || !primaries(newest_ring, partition, replication_factor).contains(&io.me)
+                {
                     continue;
                 }
-                for &peer in primaries(read_ring, partition, class) {
+                for &peer in primaries(read_ring, partition, replication_factor) {
                     if peer == io.me {
                         continue;
                     }
-                    let peer_tree = SyncTarget::new(peer, partition, class);
+                    let sync_target = SyncTarget::new(peer, partition, replication_factor);
                     let task = RebuildTask::new(true, io.now.monotonic_ms);
-                    self.tasks.insert(peer_tree, task);
+                    self.tasks.insert(sync_target, task);
                     *self.task_totals.entry(peer).or_default() += 1;
                 }
             }
@@ -248,39 +259,42 @@ impl Rebuild {
         let Some(ring) = io.cluster.ring() else {
             return;
         };
-        let owns = |peer_tree: &SyncTarget| {
-            primaries(ring, peer_tree.partition, peer_tree.class).contains(&io.me)
+        let owns_partition = |sync_target: &SyncTarget| {
+            primaries(ring, sync_target.partition, sync_target.replication_factor).contains(&io.me)
         };
-        self.tasks.retain(|peer_tree, task| task.for_layout || owns(peer_tree));
+        self.tasks.retain(|sync_target, task| task.is_layout_sync || owns_partition(sync_target));
     }
 
-    /// Cancels tasks whose source was removed, or is down while another source (possibly this node)
-    /// has supplied the data: a write acknowledged by W nodes is on more than one of them. It is
-    /// not enough that another source is up, because the sources may be down alternately.
+    /// Cancels rebuild tasks whose source node was removed, or is down after another source
+    /// (possibly this node) has supplied the data. One source suffices because a quorum write is
+    /// stored on several replicas. The other source must have finished its transfer, not merely be
+    /// up, because sources may be down alternately.
     fn drop_dead_sources(&mut self, io: &Io<'_>) {
         let cluster = io.cluster;
         let Some(read_ring) = cluster.read_ring() else {
             return;
         };
-        let is_dead = |(peer_tree, task): &(&SyncTarget, &RebuildTask)| {
-            let removed = cluster.membership.is_removed(peer_tree.peer);
-            removed || task.for_layout && !cluster.is_up(peer_tree.peer)
+        let is_dead = |(sync_target, task): &(&SyncTarget, &RebuildTask)| {
+            let removed = cluster.membership.is_removed(sync_target.peer);
+            removed || task.is_layout_sync && !cluster.is_up(sync_target.peer)
         };
-        let dead: Vec<SyncTarget> =
-            self.tasks.iter().filter(is_dead).map(|(peer_tree, _)| *peer_tree).collect();
-        for peer_tree in dead {
-            let sources = primaries(read_ring, peer_tree.partition, peer_tree.class);
+        let dead_targets: Vec<SyncTarget> =
+            self.tasks.iter().filter(is_dead).map(|(sync_target, _)| *sync_target).collect();
+        for sync_target in dead_targets {
+            let sources =
+                primaries(read_ring, sync_target.partition, sync_target.replication_factor);
             let is_synced = cluster.membership.is_synced_for_reads();
             let has_transferred = |node: NodeId| {
-                let other = SyncTarget::new(node, peer_tree.partition, peer_tree.class);
-                let is_pending = self.tasks.get(&other).is_some_and(|task| task.for_layout);
+                let other =
+                    SyncTarget::new(node, sync_target.partition, sync_target.replication_factor);
+                let is_pending = self.tasks.get(&other).is_some_and(|task| task.is_layout_sync);
                 !is_pending && !cluster.membership.is_removed(node)
             };
             let has_other_source = sources
                 .iter()
                 .any(|&node| if node == io.me { is_synced } else { has_transferred(node) });
-            if has_other_source || cluster.membership.is_removed(peer_tree.peer) {
-                self.remove_task(peer_tree);
+            if has_other_source || cluster.membership.is_removed(sync_target.peer) {
+                self.remove_task(sync_target);
             }
         }
     }
@@ -288,16 +302,17 @@ impl Rebuild {
     /// Starts a Merkle tree comparison for every due task whose source is up.
     fn start_comparisons(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
         let now_ms = io.now.monotonic_ms;
-        let mut due: BTreeMap<NodeId, Vec<(Partition, ReplicationFactor)>> = BTreeMap::new();
-        for (peer_tree, task) in &mut self.tasks {
-            let tree = (peer_tree.partition, peer_tree.class);
+        let mut due_trees_by_peer: BTreeMap<NodeId, Vec<(Partition, ReplicationFactor)>> =
+            BTreeMap::new();
+        for (sync_target, task) in &mut self.tasks {
+            let tree = (sync_target.partition, sync_target.replication_factor);
             let is_due = !task.in_flight && now_ms >= task.not_before_ms;
-            if is_due && trees.is_built(tree.0) && io.cluster.is_up(peer_tree.peer) {
+            if is_due && trees.is_built(tree.0) && io.cluster.is_up(sync_target.peer) {
                 task.in_flight = true;
-                due.entry(peer_tree.peer).or_default().push(tree);
+                due_trees_by_peer.entry(sync_target.peer).or_default().push(tree);
             }
         }
-        for (peer, trees) in due {
+        for (peer, trees) in due_trees_by_peer {
             io.queue_event(InternalEvent::CompareTrees(peer, trees));
         }
     }

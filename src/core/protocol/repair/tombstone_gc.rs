@@ -43,7 +43,7 @@ use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 
 /// Number of unanimous votes that a tombstone must pass before it is purged.
 const REQUIRED_VOTES: u32 = 3;
-/// Tombstones per vote: about 25 KB with typical keys.
+/// Maximum number of tombstones per GC vote request: about 25 KB with typical item keys.
 const GC_BATCH_SIZE: usize = 512;
 /// Maximum number of batches queued for a vote. Partitions that overflow the queue are rescanned.
 const MAX_QUEUED_BATCHES: usize = 256;
@@ -94,16 +94,19 @@ impl TombstoneGc {
         };
         let (now_ms, now_us) = (io.now.monotonic_ms, io.now.wall_us);
         let grace_ms = io.repair_settings.tombstone_grace_ms;
-        let mut eligible: BTreeMap<(ReplicationFactor, VoteHistory), Vec<(ItemKey, StateHash)>> =
-            BTreeMap::new();
+        let mut eligible_tombstones: BTreeMap<
+            (ReplicationFactor, VoteHistory),
+            Vec<(ItemKey, StateHash)>,
+        > = BTreeMap::new();
         for leaf in leaves {
             let (Some(hash), Some(deleted_us)) = (leaf.hash, leaf.deleted_at_us) else {
                 continue;
             };
-            let class = io.cluster.replication_class_of(leaf.key.table());
+            let replication_factor = io.cluster.replication_factor_of(leaf.key.table());
             let age_us = now_us.saturating_sub(deleted_us);
-            let is_first_primary = primaries(ring, partition, class).first() == Some(&io.me);
-            if class == UNKNOWN_REPLICATION_FACTOR
+            let is_first_primary =
+                primaries(ring, partition, replication_factor).first() == Some(&io.me);
+            if replication_factor == UNKNOWN_REPLICATION_FACTOR
                 || !is_first_primary
                 || age_us < grace_ms.saturating_mul(1000)
             {
@@ -124,14 +127,15 @@ impl TombstoneGc {
             {
                 continue;
             }
-            let batch = eligible.entry((class, history)).or_default();
+            let batch = eligible_tombstones.entry((replication_factor, history)).or_default();
             batch.push((leaf.key.clone(), hash));
         }
-        for ((class, history), items) in eligible {
+        for ((replication_factor, history), items) in eligible_tombstones {
             for items in items.chunks(GC_BATCH_SIZE) {
                 if self.queue.len() < MAX_QUEUED_BATCHES {
-                    let eligible = (partition, class, history, items.to_vec());
-                    self.queue.push_back(eligible);
+                    let eligible_tombstones =
+                        (partition, replication_factor, history, items.to_vec());
+                    self.queue.push_back(eligible_tombstones);
                 } else {
                     self.overflowed_partitions.insert(partition);
                 }
@@ -151,23 +155,27 @@ impl TombstoneGc {
             && !self.queue.is_empty()
             && io.budget.may_start_step(BackgroundTask::TombstoneGc, now_ms)
         {
-            let Some(eligible) = self.queue.pop_front() else {
+            let Some(batch) = self.queue.pop_front() else {
                 return;
             };
-            self.start_vote(io, eligible);
+            self.start_vote(io, batch);
         }
         if self.queue.len() < MAX_QUEUED_BATCHES / 2
             && let Some(partition) = self.overflowed_partitions.pop_first()
         {
-            // Consecutive votes are at most two grace periods apart; the third is a margin for slow
-            // nodes.
-            let stale_ms = io.repair_settings.tombstone_grace_ms.saturating_mul(3);
-            self.votes.remove_older_than(now_ms.saturating_sub(stale_ms));
+            // Forget GC votes older than three grace periods: consecutive votes are at most two
+            // periods apart, and the third is a margin for slow nodes.
+            let max_vote_age_ms = io.repair_settings.tombstone_grace_ms.saturating_mul(3);
+            self.votes.remove_older_than(now_ms.saturating_sub(max_vote_age_ms));
             io.queue_event(InternalEvent::ScrubPartition(partition));
         }
     }
 
-    fn start_vote(&mut self, io: &mut Io<'_>, (partition, class, history, mut items): GcBatch) {
+    fn start_vote(
+        &mut self,
+        io: &mut Io<'_>,
+        (partition, replication_factor, history, mut items): GcBatch,
+    ) {
         let cluster = io.cluster;
         let Some(ring) = cluster.stable_ring() else {
             return;
@@ -176,7 +184,7 @@ impl TombstoneGc {
         items.retain(|(_, hash)| {
             self.votes.history_of(partition, *hash).votes_passed == history.votes_passed
         });
-        let primaries = primaries(ring, partition, class).to_vec();
+        let primaries = primaries(ring, partition, replication_factor).to_vec();
         let members: BTreeSet<NodeId> = cluster
             .membership
             .members()
@@ -209,7 +217,7 @@ impl TombstoneGc {
         }
         let vote = AntiEntropyRequest::RequestGcVote {
             partition,
-            class,
+            class: replication_factor,
             layout_version: ring.layout().version(),
             since_first_vote_ms: match history.votes_passed {
                 0 => 0,
@@ -273,7 +281,8 @@ impl TombstoneGc {
         self.votes.remove(round.partition, state_hashes);
     }
 
-    /// Records a unanimous vote, and sends the purge request if it was the last one required.
+    /// Records a unanimous GC vote, and sends the purge request once the tombstones have passed
+    /// `REQUIRED_VOTES` votes.
     fn finish_vote(&mut self, io: &mut Io<'_>) {
         let Some(round) = self.round.take() else {
             return;
@@ -284,7 +293,7 @@ impl TombstoneGc {
         self.votes.remove(partition, state_hashes);
         let items = round.items.into_iter().zip(0u32..);
         let agreed_items = items.filter(|(_, index)| round.agreed_indexes.contains(index));
-        let confirmed: Vec<_> = agreed_items.map(|(item, _)| item).collect();
+        let confirmed_tombstones: Vec<_> = agreed_items.map(|(item, _)| item).collect();
         let history = VoteHistory {
             votes_passed: round.history.votes_passed + 1,
             first_vote_ms: match round.history.votes_passed {
@@ -293,25 +302,26 @@ impl TombstoneGc {
             },
             last_vote_ms: now_ms,
         };
-        if confirmed.is_empty() {
+        if confirmed_tombstones.is_empty() {
             return;
         }
         if history.votes_passed < REQUIRED_VOTES {
-            let state_hashes = confirmed.iter().map(|(_, hash)| *hash);
+            let state_hashes = confirmed_tombstones.iter().map(|(_, hash)| *hash);
             return self.votes.insert(partition, history, state_hashes);
         }
         let round_id = io.next_id();
         let voters: BTreeSet<NodeId> = round.primaries.iter().copied().collect();
         self.round = Some(GcRound {
             round_id,
-            items: confirmed.clone(),
+            items: confirmed_tombstones.clone(),
             pending_nodes: voters.clone(),
             agreed_indexes: BTreeSet::new(),
             is_purging: true,
             deadline_ms: now_ms + RESPONSE_TIMEOUT_MS,
             ..round
         });
-        let purge_request = AntiEntropyRequest::PurgeTombstones { partition, items: confirmed };
+        let purge_request =
+            AntiEntropyRequest::PurgeTombstones { partition, items: confirmed_tombstones };
         send_to_voters(io, round_id, voters, &purge_request);
     }
 }

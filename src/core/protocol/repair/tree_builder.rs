@@ -17,8 +17,8 @@ use crate::trees::{LEAVES_PER_REQUEST, MerkleTrees};
 /// and a million rows, this costs a few CPU seconds every ten minutes.
 const INTERVALS_PER_SCRUB: u64 = 10;
 
-/// Merkle leaves computed per batch under client load. A batch blocks the writer of the partition's
-/// file for a fraction of a millisecond.
+/// Number of Merkle leaves computed per batch while clients are active. A batch blocks writes to
+/// the partition's database file for a fraction of a millisecond.
 const THROTTLED_LEAF_BATCH_SIZE: usize = 64;
 
 /// Owns a node's Merkle trees and drives the store scans that build them.
@@ -49,8 +49,8 @@ impl MerkleTreeBuilder {
 
     /// Applies a local row change to its Merkle tree.
     pub fn on_change(&mut self, io: &mut Io<'_>, change: &LeafChange) {
-        let class = io.cluster.replication_class_of(change.key.table());
-        self.trees.on_change(change, class);
+        let replication_factor = io.cluster.replication_factor_of(change.key.table());
+        self.trees.on_change(change, replication_factor);
     }
 
     /// Schedules an early scan of a partition that may have corrupt rows.
@@ -66,7 +66,8 @@ impl MerkleTreeBuilder {
         self.request_leaves(io);
     }
 
-    /// Requests the next batch of leaves from the store, if one is due and the budget allows it.
+    /// Requests the next batch of Merkle leaves from the store, if a batch is due and the
+    /// background I/O budget allows.
     fn request_leaves(&mut self, io: &mut Io<'_>) {
         let settings = io.repair_settings;
         let scrub_interval_ms = settings
@@ -103,8 +104,8 @@ impl MerkleTreeBuilder {
         let corrupt_keys = leaves.iter().filter(|leaf| leaf.hash.is_none());
         self.corrupt_keys.extend(corrupt_keys.map(|leaf| leaf.key.clone()));
         let cluster = io.cluster;
-        let class_of = |table| cluster.replication_class_of(table);
-        if let Some(result) = self.trees.on_leaves(&leaves, done, class_of) {
+        let replication_factor_of = |table| cluster.replication_factor_of(table);
+        if let Some(result) = self.trees.on_leaves(&leaves, done, replication_factor_of) {
             io.counters.partitions_scrubbed += 1;
             io.counters.trees_corrected += u64::from(result.had_diverged);
             let corrupt_keys = std::mem::take(&mut self.corrupt_keys).into_iter().collect();

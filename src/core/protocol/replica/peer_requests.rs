@@ -52,7 +52,7 @@ struct PendingRequest {
 #[derive(Debug)]
 enum PendingOperation {
     CompareLeaves {
-        class: ReplicationFactor,
+        replication_factor: ReplicationFactor,
         partition: Partition,
         peer_leaves: Vec<(ItemKey, StateHash)>,
     },
@@ -62,7 +62,7 @@ enum PendingOperation {
         has_more: bool,
     },
     PullRows {
-        class: ReplicationFactor,
+        replication_factor: ReplicationFactor,
     },
     StorePushedRows {
         rows_remaining: usize,
@@ -91,16 +91,16 @@ enum PendingOperation {
     },
     Scan {
         partition: Partition,
-        /// The task that the scan is charged to, or `None` for a foreground scan.
+        /// The background task whose I/O budget pays for the scan, or `None` for a foreground scan.
         background_task: Option<BackgroundTask>,
     },
     ReadChanges,
 }
 
 impl PendingOperation {
-    /// Returns the background task that this operation's store work is charged to. Returns `None`
-    /// if it is not charged here: pushed rows are charged on ingest, and a client waits for a
-    /// legacy scan.
+    /// Returns the background task whose I/O budget pays for this operation. Returns `None` for
+    /// operations that this handler does not throttle, such as pushed rows (throttled on ingest)
+    /// and scans that a client waits for.
     fn background_task(&self) -> Option<BackgroundTask> {
         match self {
             PendingOperation::CompareLeaves { .. }
@@ -138,8 +138,8 @@ fn matching_leaf_indexes(items: &[(ItemKey, StateHash)], leaves: &[MerkleLeaf]) 
 #[derive(Default)]
 pub(crate) struct PeerRequestHandler {
     in_flight: BTreeMap<u64, PendingRequest>,
-    /// Requests that wait for the background budget.
-    deferred: VecDeque<(RequestSender, PendingOperation, StoreRequest)>,
+    /// Peer requests queued until the background I/O budget lets them start.
+    deferred_requests: VecDeque<(RequestSender, PendingOperation, StoreRequest)>,
     /// Number of pending requests that are scans or change feed reads, which have a separate limit.
     pending_scans: usize,
     /// Monotonic time since which this process has run without a pause.
@@ -159,7 +159,7 @@ impl PeerRequestHandler {
 
     /// Returns the number of pending requests, excluding scans and change feed reads.
     pub fn len(&self) -> usize {
-        self.in_flight.len() + self.deferred.len() - self.pending_scans
+        self.in_flight.len() + self.deferred_requests.len() - self.pending_scans
     }
 
     /// Detects process pauses and starts deferred requests. A process that was paused may have
@@ -173,9 +173,11 @@ impl PeerRequestHandler {
         self.start_deferred(io);
     }
 
-    /// Handles a repair request from a peer. `has_pending_work` is called only for tombstone GC
-    /// votes: it returns whether the partition's misplaced rows are being handed off, or work on it
-    /// that started by the given time is still in flight.
+    /// Handles a repair request from a peer.
+    ///
+    /// `has_pending_work` is called only for tombstone GC votes. The callback returns true if the
+    /// partition's misplaced rows are being handed off, or if an operation on the partition that
+    /// started by the given time is still in flight.
     pub fn on_request(
         &mut self,
         io: &mut Io<'_>,
@@ -191,11 +193,23 @@ impl PeerRequestHandler {
                 let response = changes::compare_roots(io, trees, width, &roots, log_positions);
                 send_response(io, sender, Ok(response));
             }
-            AntiEntropyRequest::CompareBranches { partition, class, level, nodes } => {
-                let differing =
-                    anti_entropy::differing_children(trees, partition, class, level, &nodes);
-                let response = match differing {
-                    Some(differing) => Ok(AntiEntropyResponse::DifferingBranches(differing)),
+            AntiEntropyRequest::CompareBranches {
+                partition,
+                class: replication_factor,
+                level,
+                nodes,
+            } => {
+                let differing_branches = anti_entropy::differing_children(
+                    trees,
+                    partition,
+                    replication_factor,
+                    level,
+                    &nodes,
+                );
+                let response = match differing_branches {
+                    Some(differing_branches) => {
+                        Ok(AntiEntropyResponse::DifferingBranches(differing_branches))
+                    }
                     None => not_ready("the replica is rebuilding its Merkle trees"),
                 };
                 send_response(io, sender, response);
@@ -212,7 +226,7 @@ impl PeerRequestHandler {
             _ if is_full => send_response(io, sender, Err(Rejection::Overloaded)),
             AntiEntropyRequest::CompareLeaves {
                 partition,
-                class,
+                class: replication_factor,
                 width,
                 buckets,
                 leaves: peer_leaves,
@@ -223,14 +237,15 @@ impl PeerRequestHandler {
                     width,
                     limit: MAX_LEAVES_PER_MESSAGE,
                 };
-                let operation = PendingOperation::CompareLeaves { class, partition, peer_leaves };
+                let operation =
+                    PendingOperation::CompareLeaves { replication_factor, partition, peer_leaves };
                 self.defer(io, sender, operation, request);
             }
-            AntiEntropyRequest::PullRows { partition, class, after } => {
+            AntiEntropyRequest::PullRows { partition, class: replication_factor, after } => {
                 let max_bytes = io.budget.batch_bytes();
                 let scan = StoreScan::after(after.as_ref(), MAX_BATCH_ROWS, max_bytes);
                 let request = StoreRequest::Scan { partition, scan };
-                self.defer(io, sender, PendingOperation::PullRows { class }, request);
+                self.defer(io, sender, PendingOperation::PullRows { replication_factor }, request);
             }
             AntiEntropyRequest::PushRows { partition, rows } => {
                 self.ingest_rows(io, sender, partition, rows)
@@ -246,7 +261,7 @@ impl PeerRequestHandler {
             }
             AntiEntropyRequest::RequestGcVote {
                 partition,
-                class,
+                class: replication_factor,
                 layout_version,
                 since_first_vote_ms,
                 items,
@@ -255,7 +270,7 @@ impl PeerRequestHandler {
                     io,
                     trees,
                     partition,
-                    class,
+                    replication_factor,
                     layout_version,
                     since_first_vote_ms,
                 );
@@ -282,7 +297,8 @@ impl PeerRequestHandler {
                 let request = read_rows_request(partition, &items);
                 self.submit_to_store(io, sender, PendingOperation::ExpiryVote { items }, request);
             }
-            // The partition is being rebuilt, so a row not copied yet would be reported as absent.
+            // Reject scans of a partition that is being rebuilt: a row not copied yet would be
+            // reported as absent.
             AntiEntropyRequest::LegacyScan { partition, .. }
                 if !io.cluster.has_complete_replica(partition) =>
             {
@@ -315,25 +331,25 @@ impl PeerRequestHandler {
         operation: PendingOperation,
         request: StoreRequest,
     ) {
-        self.deferred.push_back((sender, operation, request));
+        self.deferred_requests.push_back((sender, operation, request));
         self.start_deferred(io);
     }
 
     /// Starts deferred requests as far as the background budget allows.
     fn start_deferred(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        // Background scans are expensive, so repair reads must not queue behind them.
+        // Start repair reads first, so that they do not queue behind expensive background scans.
         for background_task in [BackgroundTask::PeerRead, BackgroundTask::BackgroundScan] {
             let matches_task =
                 |(_, operation, _): &(RequestSender, PendingOperation, StoreRequest)| {
                     operation.background_task() == Some(background_task)
                 };
-            while let Some(index) = self.deferred.iter().position(matches_task) {
+            while let Some(index) = self.deferred_requests.iter().position(matches_task) {
                 if !io.budget.may_start_step(background_task, now_ms) {
                     break;
                 }
                 io.budget.start_step(background_task, now_ms);
-                if let Some((sender, operation, request)) = self.deferred.remove(index) {
+                if let Some((sender, operation, request)) = self.deferred_requests.remove(index) {
                     self.submit_to_store(io, sender, operation, request);
                 }
             }
@@ -361,31 +377,32 @@ impl PeerRequestHandler {
         ));
     }
 
-    /// Returns `None` if this node must vote against purging tombstones, and otherwise whether it
-    /// is a primary of the partition.
+    /// Returns `None` if this node must vote against purging tombstones. Otherwise returns whether
+    /// this node is a primary of the partition.
     fn check_gc_preconditions(
         &self,
         io: &Io<'_>,
         trees: &MerkleTrees,
         partition: Partition,
-        class: ReplicationFactor,
+        replication_factor: ReplicationFactor,
         layout_version: u64,
         since_first_vote_ms: u64,
     ) -> Option<bool> {
         let cluster = io.cluster;
         let ring = cluster.stable_ring()?;
-        // This node may hold rows of a table that is not in its catalog yet.
-        if !cluster.replication_classes().contains(&class) {
+        // Vote no for an unknown replication factor: this node may hold rows of a table that is not
+        // in its catalog yet.
+        if !cluster.replication_factors().contains(&replication_factor) {
             return None;
         }
         let unpaused_ms = io.now.monotonic_ms.saturating_sub(self.unpaused_since_ms);
-        let (_, items) = trees.root(partition, class)?;
-        let is_primary = primaries(ring, partition, class).contains(&io.me);
-        let agrees = ring.layout().version() == layout_version
+        let (_, item_count) = trees.root(partition, replication_factor)?;
+        let is_primary = primaries(ring, partition, replication_factor).contains(&io.me);
+        let preconditions_hold = ring.layout().version() == layout_version
             && unpaused_ms >= since_first_vote_ms
             && cluster.has_complete_replica(partition)
-            && (is_primary || items == 0);
-        agrees.then_some(is_primary)
+            && (is_primary || item_count == 0);
+        preconditions_hold.then_some(is_primary)
     }
 
     fn register_request(
@@ -395,8 +412,8 @@ impl PeerRequestHandler {
         operation: PendingOperation,
     ) -> u64 {
         let request_id = io.next_id();
-        let pending = PendingRequest { sender, operation, started_ms: io.now.monotonic_ms };
-        self.in_flight.insert(request_id, pending);
+        let pending_request = PendingRequest { sender, operation, started_ms: io.now.monotonic_ms };
+        self.in_flight.insert(request_id, pending_request);
         request_id
     }
 
@@ -417,11 +434,11 @@ impl PeerRequestHandler {
 
     /// Handles the result of storing one pushed row, and responds after the last one.
     pub fn on_row_ingested(&mut self, io: &mut Io<'_>, request_id: u64, store_reply: StoreResult) {
-        let Some(pending) = self.in_flight.get_mut(&request_id) else {
+        let Some(pending_request) = self.in_flight.get_mut(&request_id) else {
             return;
         };
         let PendingOperation::StorePushedRows { rows_remaining, first_error } =
-            &mut pending.operation
+            &mut pending_request.operation
         else {
             return;
         };
@@ -431,7 +448,7 @@ impl PeerRequestHandler {
             let response = first_error
                 .take()
                 .map_or(Ok(AntiEntropyResponse::PushAck), |e| Err(rejection_for(e)));
-            let sender = pending.sender;
+            let sender = pending_request.sender;
             self.in_flight.remove(&request_id);
             send_response(io, sender, response);
         }
@@ -440,10 +457,10 @@ impl PeerRequestHandler {
     /// Continues a pending request with the store's reply: sends the response or issues the next
     /// store request.
     pub fn on_store_reply(&mut self, io: &mut Io<'_>, request_id: u64, store_reply: StoreResult) {
-        let Some(pending) = self.in_flight.remove(&request_id) else {
+        let Some(pending_request) = self.in_flight.remove(&request_id) else {
             return;
         };
-        let PendingRequest { sender, operation, started_ms } = pending;
+        let PendingRequest { sender, operation, started_ms } = pending_request;
         if let Some(background_task) = operation.background_task() {
             let now_ms = io.now.monotonic_ms;
             let (items, bytes) = store_reply.as_ref().map_or((0, 0), StoreReply::rows_and_bytes);
@@ -464,11 +481,16 @@ impl PeerRequestHandler {
                 return changes::respond_with_changes(io, sender, reply);
             }
             (_, Err(error)) => return send_response(io, sender, Err(rejection_for(error))),
-            (PendingOperation::CompareLeaves { class, partition, peer_leaves }, Ok(reply)) => {
+            (
+                PendingOperation::CompareLeaves { replication_factor, partition, peer_leaves },
+                Ok(reply),
+            ) => {
                 let LeafBatch { leaves, done } = reply.into_payload();
                 let local_leaves: Vec<(ItemKey, StateHash)> = leaves
                     .into_iter()
-                    .filter(|leaf| cluster.replication_class_of(leaf.key.table()) == class)
+                    .filter(|leaf| {
+                        cluster.replication_factor_of(leaf.key.table()) == replication_factor
+                    })
                     .filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash)))
                     .collect();
                 let (wanted_indexes, keys_to_send) =
@@ -499,21 +521,23 @@ impl PeerRequestHandler {
                 let has_more = has_more || !done;
                 AntiEntropyResponse::LeafDiff { needed_indexes: wanted_indexes, rows, has_more }
             }
-            (PendingOperation::PullRows { class }, Ok(reply)) => {
+            (PendingOperation::PullRows { replication_factor }, Ok(reply)) => {
                 let RowBatch { mut rows, done } = reply.into_payload();
-                let last = rows.last().map(|(key, _)| key.clone());
-                rows.retain(|(key, _)| cluster.replication_class_of(key.table()) == class);
+                let last_key = rows.last().map(|(key, _)| key.clone());
+                rows.retain(|(key, _)| {
+                    cluster.replication_factor_of(key.table()) == replication_factor
+                });
                 io.counters.rows_sent += rows.len() as u64;
-                let next = last.filter(|_| !done);
+                let next = last_key.filter(|_| !done);
                 AntiEntropyResponse::PulledRows { rows, next }
             }
             (PendingOperation::FindMissingItems { items }, Ok(reply)) => {
                 let LeafBatch { leaves, .. } = reply.into_payload();
-                let matching = matching_leaf_indexes(&items, &leaves);
-                let missing = (0..items.len() as u32)
-                    .filter(|index| matching.binary_search(index).is_err())
+                let matching_indexes = matching_leaf_indexes(&items, &leaves);
+                let missing_indexes = (0..items.len() as u32)
+                    .filter(|index| matching_indexes.binary_search(index).is_err())
                     .collect();
-                AntiEntropyResponse::MissingItems(missing)
+                AntiEntropyResponse::MissingItems(missing_indexes)
             }
             (PendingOperation::GcVoteCountHints { partition, items, is_primary }, Ok(reply)) => {
                 let hint_count: u64 = reply.into_payload();
@@ -593,8 +617,8 @@ fn read_leaves_request(
         partition,
         buckets,
         width,
-        // The buckets also contain other items. An item beyond the limit is reported as missing,
-        // which only costs a redundant transfer.
+        // Use a generous limit, because the buckets also contain unrelated items. An item beyond
+        // the limit is reported as missing, which only costs a redundant transfer.
         limit: 8 * MAX_LEAVES_PER_MESSAGE,
     }
 }
@@ -608,15 +632,15 @@ fn legacy_scan_response(
     done: bool,
 ) -> AntiEntropyResponse {
     let is_last_page = done || rows.iter().any(|(key, _)| key.table() > table);
-    let last = rows.last().map(|(key, _)| key.clone());
+    let last_key = rows.last().map(|(key, _)| key.clone());
     rows.retain(|(key, _)| key.table() == table);
     let scanned = rows.len() as u64;
     rows.retain(|(_, set)| include_single_versions || set.len() > 1);
-    AntiEntropyResponse::LegacyScanRows { scanned, rows, next: last.filter(|_| !is_last_page) }
+    AntiEntropyResponse::LegacyScanRows { scanned, rows, next: last_key.filter(|_| !is_last_page) }
 }
 
-fn vote_response(is_safe_to_purge: bool, matching: Vec<u32>) -> AntiEntropyResponse {
-    AntiEntropyResponse::Vote { is_safe_to_purge, matching_indexes: matching }
+fn vote_response(is_safe_to_purge: bool, matching_indexes: Vec<u32>) -> AntiEntropyResponse {
+    AntiEntropyResponse::Vote { is_safe_to_purge, matching_indexes }
 }
 
 fn send_response(io: &mut Io<'_>, sender: RequestSender, response: AntiEntropyResult) {

@@ -52,7 +52,8 @@ pub(crate) fn on_row_read(
             Ok(ReadResponse::State(row.map(|(row, _)| row.set).unwrap_or_default()))
         }
         Ok(RowOrHash::Hash(state)) => {
-            // A row may hold only its dot allocation record and no item state.
+            // Use the empty hash if there is no item state, for example if the row holds only this
+            // node's write counter.
             let hash = state.unwrap_or(StateHash::EMPTY);
             Ok(ReadResponse::Hash { hash, is_empty: hash == StateHash::EMPTY })
         }
@@ -80,7 +81,7 @@ pub(crate) fn on_write(
         io.send(from, Message::WriteResponse { id, response });
         return;
     }
-    // A node needs no hint for itself: the write has reached its target.
+    // Drop a hint addressed to this node: the write has already reached its target.
     let hint_for = hint_for.filter(|primary| *primary != io.me);
     if is_planted(PlantedBug::AckBeforeCommit) {
         let response = Ok(());

@@ -13,7 +13,8 @@ use kinfold_strict::request::{Item, Version};
 use crate::item::rendering::STATE_CONTENT_TYPE;
 use crate::message::ValueResponse;
 
-/// The synthetic actor in the dots of strict items.
+/// The placeholder writer id used when a strict item's version is represented as a version vector
+/// entry.
 pub const STRICT_ITEM_ACTOR: Actor = Actor { node: NodeId::UNSPECIFIED, epoch: Epoch(0) };
 
 fn dot(Version(counter): Version) -> Dot {
@@ -36,17 +37,17 @@ pub fn version_from_context(context: &Context) -> Option<Version> {
     version.filter(|version| *version > 0).map(Version)
 }
 
-/// Converts a strict item to a sibling set that holds its module state or, if it has none, its
-/// value.
+/// Converts a strict item to a single-sibling set. The sibling holds the item's data type state if
+/// there is one, and otherwise the item's value.
 pub fn to_sibling_set(item: &Item) -> SiblingSet {
     let (value, content_type) = match &item.state {
         Some(state) => (state.clone(), STATE_CONTENT_TYPE.into()),
         None => (item.value.clone(), item.content_type.clone()),
     };
-    let mut stored = siblings::Version::new(Some(value), content_type, item.written_us);
+    let mut sibling = siblings::Version::new(Some(value), content_type, item.written_us);
     let expires_at_us = item.expires_at_us;
-    stored.expires = expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0 });
-    SiblingSet::delta(&Context::new(), dot(item.version), stored)
+    sibling.expires = expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0 });
+    SiblingSet::delta(&Context::new(), dot(item.version), sibling)
 }
 
 /// Reverses [`to_sibling_set`], returning any module state as the value. Returns `None` if the set
@@ -57,17 +58,17 @@ pub fn from_sibling_set(set: &SiblingSet) -> Option<Item> {
     (dot.actor == STRICT_ITEM_ACTOR).then(|| Item { version: Version(dot.counter), ..item })
 }
 
-/// Converts an eventual item to a strict item with no version assigned. Returns `None` if it has
-/// several siblings or is deleted.
+/// Converts an eventual table's item to a strict item whose item version is not assigned yet.
+/// Returns `None` if the item has several siblings or is deleted.
 pub fn from_eventual_item(set: &SiblingSet) -> Option<Item> {
-    let (_, stored) = set.siblings().next().filter(|_| set.len() == 1)?;
+    let (_, sibling) = set.siblings().next().filter(|_| set.len() == 1)?;
     Some(Item {
         version: Version::default(),
-        value: stored.value.clone()?,
-        content_type: stored.content_type.clone(),
-        expires_at_us: Some(stored.expires_at_us())
+        value: sibling.value.clone()?,
+        content_type: sibling.content_type.clone(),
+        expires_at_us: Some(sibling.expires_at_us())
             .filter(|expires_at_us| *expires_at_us != NEVER_EXPIRES_US),
-        written_us: stored.written_at_us,
+        written_us: sibling.written_at_us,
         state: None,
     })
 }
@@ -92,7 +93,7 @@ mod tests {
 
     #[test]
     fn strict_item_round_trips_through_sibling_set() {
-        let item_of = |state: Option<&'static [u8]>, expires_at_us| Item {
+        let make_item = |state: Option<&'static [u8]>, expires_at_us| Item {
             version: Version((1 << 52) + 7),
             value: "view".into(),
             content_type: "text/plain".into(),
@@ -101,17 +102,23 @@ mod tests {
             state: state.map(Into::into),
         };
         for expires_at_us in [None, Some(1_000)] {
-            let plain = item_of(None, expires_at_us);
-            assert_eq!(from_sibling_set(&to_sibling_set(&plain)), Some(plain.clone()));
-            assert!(to_sibling_set(&plain).is_well_formed());
+            let stateless_item = make_item(None, expires_at_us);
             assert_eq!(
-                version_from_context(&to_value_response(plain.clone()).context),
-                Some(plain.version)
+                from_sibling_set(&to_sibling_set(&stateless_item)),
+                Some(stateless_item.clone())
+            );
+            assert!(to_sibling_set(&stateless_item).is_well_formed());
+            assert_eq!(
+                version_from_context(&to_value_response(stateless_item.clone()).context),
+                Some(stateless_item.version)
             );
             let converted =
-                from_sibling_set(&to_sibling_set(&item_of(Some(b"state"), expires_at_us)))
+                from_sibling_set(&to_sibling_set(&make_item(Some(b"state"), expires_at_us)))
                     .expect("an item");
-            assert_eq!((converted.value, converted.version), ("state".into(), plain.version));
+            assert_eq!(
+                (converted.value, converted.version),
+                ("state".into(), stateless_item.version)
+            );
         }
         assert_eq!(version_from_context(&version_to_context(None)), None);
         assert_eq!(from_sibling_set(&SiblingSet::new()), None);

@@ -16,13 +16,13 @@ use crate::item::rendering::STATE_CONTENT_TYPE;
 /// Submits an operation to the table's module. Returns an immediate failure, or `None` if the
 /// result will arrive later.
 pub fn submit(io: &mut Io<'_>, job: u64, call: OperationCall) -> Option<OperationResult> {
-    let failed =
+    let make_failure =
         |reason: &str| Some(OperationResult::Failed(Rejection::NotReady(reason.to_owned())));
     let Some(table) = io.cluster.table(call.key.table()).cloned() else {
-        return failed("the node does not know the table: it is new or was deleted");
+        return make_failure("the node does not know the table: it is new or was deleted");
     };
     let Some(module) = &table.module else {
-        return failed("the table's reconciler has not arrived there yet");
+        return make_failure("the table's reconciler has not arrived there yet");
     };
     let (counter, written_at_us) = call.event;
     let dot = |counter| Dot { actor: STRICT_ITEM_ACTOR, counter };
@@ -55,7 +55,8 @@ pub fn submit(io: &mut Io<'_>, job: u64, call: OperationCall) -> Option<Operatio
 
 /// Converts a module's response into the operation result for the Raft group.
 pub fn to_operation_result(reply: ModuleResponse) -> OperationResult {
-    let failed = |reason: &str| OperationResult::Failed(Rejection::ModuleFailed(reason.to_owned()));
+    let make_failure =
+        |reason: &str| OperationResult::Failed(Rejection::ModuleFailed(reason.to_owned()));
     match reply {
         ModuleResponse::Done { value: Some(state), view: Some(view) } => OperationResult::Item {
             state: (state != view.body).then_some(state),
@@ -65,7 +66,7 @@ pub fn to_operation_result(reply: ModuleResponse) -> OperationResult {
         ModuleResponse::BadOperation { reason, is_always_invalid: is_invalid } => {
             OperationResult::Rejected { reason: reason.into(), is_invalid }
         }
-        ModuleResponse::Failed(reason) | ModuleResponse::Rejected(reason) => failed(&reason),
+        ModuleResponse::Failed(reason) | ModuleResponse::Rejected(reason) => make_failure(&reason),
         ModuleResponse::Missing => OperationResult::Failed(Rejection::NotReady(
             "the table's reconciler has not arrived there yet".to_owned(),
         )),
@@ -74,7 +75,7 @@ pub fn to_operation_result(reply: ModuleResponse) -> OperationResult {
             OperationResult::Failed(Rejection::Quarantined(reason))
         }
         ModuleResponse::Unresolved | ModuleResponse::Done { .. } => {
-            failed("the module returned no state for the operation")
+            make_failure("the module returned no state for the operation")
         }
     }
 }

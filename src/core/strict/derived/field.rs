@@ -60,8 +60,8 @@ impl IndexedValue {
         }
     }
 
-    /// Returns the smallest encoding greater than this one. A range that ends there includes this
-    /// value, and a range that starts there excludes it.
+    /// Returns the smallest encoded value greater than `self`. A range that ends at the result
+    /// includes `self`, and a range that starts at the result excludes `self`.
     pub fn successor(&self) -> Self {
         IndexedValue([&self.0[..], &[0]].concat())
     }
@@ -77,7 +77,7 @@ impl IndexedValue {
             return IndexedValue::from_attribute(&value.ok_or(FieldError::NotIndexable)?);
         }
         let mut segments = pointer.split('/').skip(1);
-        let target = segments.try_fold(document, segment);
+        let target = segments.try_fold(document, select_json_child);
         IndexedValue::parse(target.ok_or(FieldError::NotIndexable)?)
     }
 
@@ -101,7 +101,7 @@ impl IndexedValue {
 
 /// Returns the object member or array element that one JSON pointer segment selects, or `None` if
 /// there is none.
-fn segment<'j>(json: &'j str, segment: &str) -> Option<&'j str> {
+fn select_json_child<'j>(json: &'j str, segment: &str) -> Option<&'j str> {
     if json.trim_start().starts_with('[') {
         let position = segment.parse::<usize>().ok();
         let position = position.filter(|position| position.to_string() == segment)?;
@@ -130,8 +130,8 @@ fn encode_number(text: &str) -> Option<(Vec<u8>, usize)> {
     let scale = i64::from(exponent.parse::<i32>().ok()?) + digits.len() as i64;
     let scale = (scale - fraction.len() as i64).cast_unsigned() ^ (1 << 63);
     let digits = digits.trim_end_matches('0');
-    // The terminator byte makes a negative number sort before one whose digits are a prefix of its
-    // own (-1.25 < -1.2).
+    // Append a terminator byte, so that a negative number with extra trailing digits sorts first
+    // (for example, -1.25 < -1.2).
     let mut bytes = [&[TAG_POSITIVE], &scale.to_be_bytes()[..], digits.as_bytes(), &[1]].concat();
     if text.starts_with('-') {
         bytes.iter_mut().for_each(|byte| *byte = !*byte);

@@ -21,7 +21,7 @@ pub struct HistoryDefinition {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HistoryRecord {
     pub key: ItemKey,
-    /// The version that was returned to the writing client.
+    /// The item version that was returned to the client that made the change.
     pub version: Version,
     /// The item before the change. Includes the data type's internal state, which point-in-time
     /// restore needs.
@@ -32,14 +32,14 @@ pub struct HistoryRecord {
 }
 
 impl KeyPrefix {
-    /// Returns the key of the history record at this group version.
+    /// Returns the row key of the history record to which the Raft group assigned `version`.
     pub fn history_key(self, table: TableId, version: Version) -> ItemKey {
         ItemKey::new(hidden_table_id(table), &[self.0, version.0.to_be_bytes()].concat(), None)
     }
 }
 
-/// Returns the group version of a history or outbox row, which is encoded in the last bytes of its
-/// partition key.
+/// Returns the sequence number of a history or outbox row, read from the last eight bytes of the
+/// row's partition key.
 pub fn row_version(row: &ItemKey) -> Version {
     let (_, key, _) = row.parts();
     Version(key.last_chunk().map_or(0, |version| u64::from_be_bytes(*version)))

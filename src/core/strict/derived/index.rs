@@ -22,8 +22,8 @@ use crate::request::Item;
 
 /// The length of the truncated hash that replaces a lookup value or the tail of a long key.
 const HASH_BYTES: usize = 16;
-/// The largest item value that is inlined in a local index entry, so that a page of results takes
-/// one read. Larger items are fetched separately, because twenty indexes would store twenty copies.
+/// The largest item value that is copied into a local index entry, so that a page of results takes
+/// one read. Larger items are fetched separately, to avoid storing one copy per index.
 const MAX_INLINE_ITEM_BYTES: usize = 4 << 10;
 
 /// The definition of a secondary index.
@@ -72,7 +72,7 @@ pub struct IndexLookup {
     pub end: Option<IndexedValue>,
 }
 
-fn hash(parts: &[&[u8]]) -> [u8; HASH_BYTES] {
+fn truncated_hash(parts: &[&[u8]]) -> [u8; HASH_BYTES] {
     let mut hash = Sha256::new();
     for part in parts {
         hash.update((part.len() as u64).to_be_bytes());
@@ -86,7 +86,7 @@ fn hash(parts: &[&[u8]]) -> [u8; HASH_BYTES] {
 impl KeyPrefix {
     /// Derives a key prefix by hashing the parts that identify a history or an index.
     pub fn from_parts(parts: &[&[u8]]) -> Self {
-        let [a, b, c, d, e, f, g, h, ..] = hash(parts);
+        let [a, b, c, d, e, f, g, h, ..] = truncated_hash(parts);
         KeyPrefix([a, b, c, d, e, f, g, h])
     }
 }
@@ -123,7 +123,7 @@ impl SecondaryIndex {
     fn lookup_prefix(&self, partition_key: &[u8], value: Option<&IndexedValue>) -> Vec<u8> {
         let scope = if self.is_local { partition_key } else { &[] };
         let value = value.filter(|_| !self.sorts_by_lookup_field());
-        let lookup_hash = hash(&[scope, value.map_or(&[], IndexedValue::bytes)]);
+        let lookup_hash = truncated_hash(&[scope, value.map_or(&[], IndexedValue::bytes)]);
         [&self.key_prefix.0[..], &lookup_hash].concat()
     }
 
@@ -153,7 +153,7 @@ impl SecondaryIndex {
         }
         let mut entry_sort_key = key.as_bytes()[size_of::<TableId>()..].to_vec();
         if entry_sort_key.len() >= MAX_SORT_KEY_BYTES {
-            let tail_hash = hash(&[&entry_sort_key]);
+            let tail_hash = truncated_hash(&[&entry_sort_key]);
             entry_sort_key.truncate(MAX_SORT_KEY_BYTES - HASH_BYTES);
             entry_sort_key.extend(tail_hash);
         }

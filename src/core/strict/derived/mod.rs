@@ -76,12 +76,12 @@ impl Derivation {
     pub fn unused_ranges(&self) -> Vec<KeyRange> {
         let history = self.history.iter().map(|history| history.key_prefix);
         let indexes = self.indexes.iter().map(|index| index.key_prefix);
-        let used: BTreeSet<KeyPrefix> = history.chain(indexes).collect();
+        let used_prefixes: BTreeSet<KeyPrefix> = history.chain(indexes).collect();
         let range = |from: Option<&[u8]>, until: Option<&[u8]>| {
             KeyRange::for_partition_keys(hidden_table_id(self.table), &[], from, until)
         };
         let (mut ranges, mut from) = (Vec::new(), [0; 8]);
-        for KeyPrefix(key_prefix) in used {
+        for KeyPrefix(key_prefix) in used_prefixes {
             ranges.push(range(Some(&from), Some(&key_prefix)));
             match u64::from_be_bytes(key_prefix).checked_add(1) {
                 Some(next) => from = next.to_be_bytes(),
@@ -110,8 +110,8 @@ impl ActiveDerivation {
     pub fn replacing(previous: Option<&ActiveDerivation>, derivation: Arc<Derivation>) -> Self {
         let is_built = |index: &&SecondaryIndex| match previous {
             Some(previous) => previous.built_indexes.contains(&index.key_prefix),
-            // Every write carries its table's derivation, so this group has had no write that would
-            // need a backfill.
+            // Treat an index created with its table as built: the group logs a table's index
+            // definitions before the first write, so no item needs a backfill.
             None => index.created_with_table,
         };
         let built = derivation.indexes.iter().filter(is_built);
@@ -125,16 +125,19 @@ impl ActiveDerivation {
 /// An internal, idempotent maintenance request for history and index rows.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum IndexTask {
-    /// Makes the group log the latest known derivation of the request's table and report which
-    /// indexes are built. Also marks `built_index` as built, if given.
+    /// Makes the Raft group log the latest known history and index definitions of the request's
+    /// table, and report which indexes are backfilled. Also marks `built_index` as backfilled, if
+    /// given.
     SetDerivation { built_index: Option<KeyPrefix> },
     /// Rewrites the index entry of the request's item, and deletes `stale_entry` unless it is the
     /// current entry.
     RepairEntry { index: KeyPrefix, stale_entry: Option<ItemKey> },
-    /// Delivers global index updates from another group's outbox. The request's key is the
-    /// watermark row for that group.
+    /// Delivers global index updates from another Raft group's outbox. The request's item key names
+    /// the watermark row, which holds the sequence number of the last update applied from that
+    /// group.
     DeliverOutbox { from: Partition, records: Vec<OutboxRecord> },
-    /// Deletes derived rows, unless the group knows a later revision of the request's table.
+    /// Deletes history or index rows, unless the Raft group knows a table definition newer than
+    /// `revision`.
     RemoveRows { keys: Vec<ItemKey>, revision: u64 },
 }
 

@@ -70,7 +70,8 @@ pub fn watermark_key(from: Partition) -> ItemKey {
     ItemKey::new(WATERMARK_TABLE, &from.0.to_be_bytes(), None)
 }
 
-/// Decodes a watermark row. Returns version 0 if the row does not exist.
+/// Decodes a watermark row into the sequence number of the last applied outbox record. Returns 0 if
+/// the row does not exist.
 pub fn watermark(row: Option<&Item>) -> Version {
     let sequence = row.and_then(|row| row.value.first_chunk());
     Version(sequence.map_or(0, |sequence| u64::from_be_bytes(*sequence)))
@@ -90,8 +91,8 @@ pub fn unapplied_records(watermark: Version, records: &[OutboxRecord]) -> &[Outb
 pub struct DeliveryPass {
     /// The sequence numbers of unacknowledged outbox records, by destination.
     in_flight: BTreeMap<Partition, Vec<Version>>,
-    /// Destinations that may have missed a record. To preserve ordering, they get no further
-    /// records in this pass.
+    /// Destination partitions that may have missed an outbox record. To preserve ordering, these
+    /// partitions get no further records in this delivery pass.
     failed_partitions: BTreeSet<Partition>,
     acknowledged: Vec<Version>,
 }

@@ -30,7 +30,7 @@ const ROW_CONTENT_TYPE: &str = "application/octet-stream";
 /// The derived rows of one log entry, which follow the item writes in that entry.
 #[derive(Debug)]
 pub struct DerivedRows {
-    /// The version of the next row.
+    /// The item version to assign to the next history, index or outbox row.
     next_version: Version,
     now_us: u64,
     pub writes: Vec<Arc<Write>>,
@@ -78,28 +78,28 @@ pub fn put_or_delete(value: Option<Bytes>) -> Change {
 pub fn evaluate(
     request: &Request,
     task: &IndexTask,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Evaluation {
-    if let Some(intent) = current.item.and_then(WriteIntent::from_row) {
+    if let Some(intent) = context.item.and_then(WriteIntent::from_row) {
         return Evaluation::BlockedByIntent(Box::new(intent));
     }
     let item_change = match task {
         IndexTask::DeliverOutbox { records, .. } => {
             let last_unapplied =
-                outbox::unapplied_records(outbox::watermark(current.item), records).last();
+                outbox::unapplied_records(outbox::watermark(context.item), records).last();
             let watermark =
                 last_unapplied.map(|last| Bytes::copy_from_slice(&last.sequence.0.to_be_bytes()));
             watermark.map_or(Change::Keep, |watermark| put_or_delete(Some(watermark)))
         }
         _ => Change::Keep,
     };
-    let mut write = internal_write(request.key.clone(), item_change, current.now_us);
-    write.dedup_record.outcome = WriteOutcome::Done { version: current.next_version };
+    let mut write = internal_write(request.key.clone(), item_change, context.now_us);
+    write.dedup_record.outcome = WriteOutcome::Done { version: context.next_version };
     Evaluation::Propose { write, returned_item: None }
 }
 
-/// Returns the key and value of an item's index entry, or `None` if it has none. An item with an
-/// oversized field predates the index and is skipped.
+/// Returns the key and value of an item's index entry, or `None` if the item is not indexed. Also
+/// returns `None` for an oversized field, which only items older than the index can have.
 fn index_entry(
     index: &SecondaryIndex,
     key: &ItemKey,
@@ -146,8 +146,8 @@ impl DerivedRows {
             let [old, provisional, new] =
                 [old, provisional.as_ref(), new].map(|row| index_entry(index, key, row));
             if index.is_local {
-                let stale = [old, provisional].into_iter().flatten();
-                self.replace_entry(index, stale.map(|(key, _)| key), new);
+                let stale_entries = [old, provisional].into_iter().flatten();
+                self.replace_entry(index, stale_entries.map(|(key, _)| key), new);
             } else if old != new {
                 self.replace_entry(index, old.map(|(key, _)| key), new);
             }
@@ -277,7 +277,8 @@ fn check_size_limits(derivation: &Derivation, key: &ItemKey, item: &Item) -> Res
              table with history"
         )));
     }
-    // A short value cannot contain an oversized field, so avoid parsing it twice.
+    // Skip the index checks for a short value, which cannot contain an oversized field. This avoids
+    // parsing the value twice.
     let indexes = derivation.indexes.iter();
     let mut indexes = indexes.filter(|_| item.value.len() > MAX_FIELD_BYTES);
     indexes.try_for_each(|index| match index.entry_key(key, item) {

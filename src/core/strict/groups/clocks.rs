@@ -25,7 +25,8 @@ impl ClusterClock {
     pub fn observe(&mut self, now: Now, node: NodeId, wall_us: u64) {
         let offset_us = wall_us.saturating_sub(now.monotonic_ms * 1_000);
         let previous_us = self.offsets_us.insert(node, offset_us);
-        // Changes smaller than the typical network latency are noise.
+        // Recompute the median only if the clock offset changed by more than the typical network
+        // latency.
         const JITTER_US: u64 = 1_000;
         if previous_us.is_none_or(|previous_us| previous_us.abs_diff(offset_us) > JITTER_US) {
             let mut offsets: Vec<u64> = self.offsets_us.values().copied().collect();

@@ -34,8 +34,8 @@ pub(crate) struct CommitPipeline {
 }
 
 impl CommitPipeline {
-    /// Creates a pipeline whose sequence numbers start after the node's last job id, and so exceed
-    /// those of any earlier instance of the group in this process.
+    /// Creates a pipeline whose commit sequence numbers start after `last_job`, so that they exceed
+    /// the sequence numbers of any earlier instance of the group in this process.
     pub fn starting_after(last_job: u64) -> Self {
         CommitPipeline { last_sequence: last_job, ..CommitPipeline::default() }
     }
@@ -86,8 +86,8 @@ impl CommitPipeline {
         ctx.submit_to_store(request, Job::Commit(batch.commit.group, batch));
     }
 
-    /// Returns the store's error if it is failing and this member is the only voter, so that no
-    /// other member can take over.
+    /// Returns the store's error if commits are failing and this member is the only voter, so that
+    /// no other member can take over.
     pub fn blocking_error(&self, core: &GroupCore) -> Option<StorageError> {
         let is_sole_voter = core.raft.members().voters.len() == 1;
         self.error.as_ref().filter(|_| is_sole_voter && self.is_store_failing()).cloned()

@@ -56,7 +56,8 @@ pub(super) fn size_bytes(request: &Request) -> usize {
             query.max_bytes as usize
         }
         request::RequestKind::TransactionStep(step) => step.value_bytes(),
-        // The parts of a transaction are charged when they are sent to their leaders.
+        // Count no payload for these requests. A transaction's parts are counted when they are sent
+        // to their leaders.
         request::RequestKind::Transact(_)
         | request::RequestKind::Get
         | request::RequestKind::GetStale
@@ -94,7 +95,8 @@ pub(crate) struct PendingRequest {
     pub request: Arc<Request>,
     /// The client's deadline, on this node's monotonic clock.
     pub deadline_ms: u64,
-    /// `None` for local requests, whose memory the request router accounts for.
+    /// The memory reservation of a forwarded request. `None` for local requests, whose memory the
+    /// request router accounts for.
     pub _permit: Option<MemoryPermit>,
 }
 
@@ -105,8 +107,8 @@ pub(crate) enum Job {
     /// Writes the bootstrap record. The messages are sent once it is durable.
     SaveBootstrap(bootstrap::OutgoingMessages),
     Commit(Partition, Box<PendingCommit>),
-    /// Reads an item for a client. The result is valid only if the leadership epoch has not
-    /// changed.
+    /// Reads an item for a client. The result is valid only if the group's leadership has not
+    /// changed since `epoch`.
     Get {
         epoch: u64,
         /// The ReadIndex round to wait for, or `None` if the read uses batched ReadIndex.
@@ -120,7 +122,7 @@ pub(crate) enum Job {
         pending: PendingRequest,
         committed_txns: BTreeSet<StrictRequestId>,
     },
-    /// Reads a page of the leader's outbox.
+    /// Reads a page of the leader's outbox of undelivered global index updates.
     ReadOutbox {
         group: Partition,
         epoch: u64,
@@ -160,7 +162,7 @@ pub(crate) enum Job {
     FindExpired,
     /// Checks a batch of rows for corruption in the background.
     Scrub(Partition),
-    /// Reads the leader's page for the replica audit with this id.
+    /// Reads the leader's page of rows for the replica consistency check with this id.
     Audit(Partition, u64),
     /// Runs an operation in a data type module, on the item at `base_version`.
     RunOperation {
@@ -168,7 +170,8 @@ pub(crate) enum Job {
         base_version: Option<Version>,
         loaded: Box<LoadedRequest>,
     },
-    /// Lists the old items to delete, for the snapshot step with this id.
+    /// Lists the local items to delete before a snapshot is installed. The number matches the reply
+    /// to the transfer's current request.
     ListKeysToDelete(Partition, u64),
     /// Reads a snapshot or audit page that another member has requested.
     ReadSnapshotPage {
@@ -176,7 +179,8 @@ pub(crate) enum Job {
         to: NodeId,
         rpc_id: u64,
     },
-    /// Scans for corrupt rows, for the row repair step with this id.
+    /// Scans a group for corrupt rows. The number matches the reply to the row repair's current
+    /// request.
     FindCorruptRows(Partition, u64),
     WriteRepairedRow(Partition, u64),
     /// Reads an item for a replica whose own row is corrupt.
@@ -201,7 +205,8 @@ pub(crate) struct PendingCommit {
     pub commit: Commit,
     /// The write id to pass to Raft once the commit is durable.
     pub raft_write_id: Option<u64>,
-    /// The id of the snapshot step, if the commit contains a snapshot update.
+    /// The id that matches this commit to the snapshot transfer's current request, if the commit
+    /// contains snapshot data.
     pub snapshot_step_id: u64,
 }
 
@@ -220,7 +225,7 @@ pub(crate) struct GroupContext {
     pub known_derivations: BTreeMap<TableId, Arc<Derivation>>,
     pub rng: Box<dyn FnMut() -> u64 + Send>,
     pub effects: Vec<Effect>,
-    /// The message to send to each peer at the end of the step.
+    /// The message to send to each peer once the current event has been handled.
     outgoing: Vec<(NodeId, Message)>,
     pub read_index: ReadIndexBatcher,
     pub term_changes: TermChangeCounter,
@@ -253,7 +258,8 @@ pub(crate) struct GroupContext {
     forwarded_bytes: Arc<AtomicUsize>,
     /// The earliest time at which another store failure is logged.
     next_store_error_log_ms: u64,
-    /// The requests between groups queued in this step, as job id, request and timeout.
+    /// The requests from one Raft group to another that were queued while handling the current
+    /// event, as job id, request and timeout.
     pub internal_requests: Vec<(u64, Arc<Request>, u64)>,
     /// The queued responses for local groups and transaction coordinators.
     pub internal_responses: Vec<(RequestOrigin, Response)>,
@@ -298,7 +304,8 @@ impl GroupContext {
         }
     }
 
-    /// Activates a bootstrap decision.
+    /// Adopts the bootstrap id and the per-group minimum item versions from the Paxos decision that
+    /// created or reconfigured the Raft groups.
     pub fn set_bootstrap(&mut self, decision: Option<&BootstrapDecision>) {
         self.bootstrap_id = decision.map_or(0, |decision| decision.id);
         let reset = decision.into_iter().flat_map(|decision| &decision.resets);
@@ -315,9 +322,10 @@ impl GroupContext {
     /// Cancels all timers and jobs except bootstrap writes, before the groups are reloaded.
     pub fn reset(&mut self) {
         self.bootstrap_id = 0;
-        let cancelled = self.jobs.iter();
-        let cancelled = cancelled.filter(|(_, job)| !matches!(job, Job::SaveBootstrap(_)));
-        for job_id in cancelled.map(|(job_id, _)| *job_id).collect::<Vec<u64>>() {
+        let cancelled_jobs = self.jobs.iter();
+        let cancelled_jobs =
+            cancelled_jobs.filter(|(_, job)| !matches!(job, Job::SaveBootstrap(_)));
+        for job_id in cancelled_jobs.map(|(job_id, _)| *job_id).collect::<Vec<u64>>() {
             self.jobs.remove(&job_id);
         }
         self.deadlines.clear();
@@ -333,9 +341,9 @@ impl GroupContext {
     }
 
     /// Submits a store request, and returns its job id.
-    pub fn submit_to_store(&mut self, client_request_id: StrictStoreRequest, job: Job) -> u64 {
+    pub fn submit_to_store(&mut self, request: StrictStoreRequest, job: Job) -> u64 {
         let job = self.register_job(job);
-        self.effects.push(Effect::Store { job, client_request_id });
+        self.effects.push(Effect::Store { job, client_request_id: request });
         job
     }
 
@@ -358,8 +366,8 @@ impl GroupContext {
     }
 
     fn message_to(&mut self, to: NodeId) -> &mut Message {
-        let existing = self.outgoing.iter().position(|(node, _)| *node == to);
-        let position = existing.unwrap_or_else(|| {
+        let existing_position = self.outgoing.iter().position(|(node, _)| *node == to);
+        let position = existing_position.unwrap_or_else(|| {
             self.outgoing.push((to, Message::default()));
             self.outgoing.len() - 1
         });
@@ -370,16 +378,22 @@ impl GroupContext {
         self.message_to(to).raft.push((group, message));
     }
 
-    pub fn message(&mut self, to: NodeId, group: Partition, message: SnapshotMessage) {
+    pub fn send_snapshot_message(
+        &mut self,
+        to: NodeId,
+        group: Partition,
+        message: SnapshotMessage,
+    ) {
         self.message_to(to).snapshot.push((group, message));
     }
 
-    /// Asks a peer to reply, so that this node learns its store id.
+    /// Asks a peer to reply, so that this node learns the peer's store id.
     pub fn send_hello(&mut self, to: NodeId) {
         self.message_to(to).hello = true;
     }
 
-    /// Ensures that a message, which carries this node's store id, goes to the peer in this step.
+    /// Responds to a peer's hello by queuing a possibly empty message, since every message carries
+    /// this node's store id.
     pub fn reply_to_hello(&mut self, to: NodeId) {
         self.message_to(to);
     }
@@ -409,8 +423,8 @@ impl GroupContext {
     /// Reserves memory for a forwarded request. Returns `None` if the node is overloaded.
     pub fn try_acquire_permit(&self, request: &Request) -> Option<MemoryPermit> {
         let bytes = size_bytes(request);
-        let in_use = self.forwarded_bytes.load(Ordering::Relaxed);
-        if in_use > 0 && in_use + bytes > MAX_FORWARDED_BYTES {
+        let reserved_bytes = self.forwarded_bytes.load(Ordering::Relaxed);
+        if reserved_bytes > 0 && reserved_bytes + bytes > MAX_FORWARDED_BYTES {
             return None;
         }
         self.forwarded_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -418,12 +432,12 @@ impl GroupContext {
         Some(MemoryPermit { used_bytes, bytes })
     }
 
-    pub fn request(&mut self, to: NodeId, request: ForwardedRequest) {
+    pub fn forward_request(&mut self, to: NodeId, request: ForwardedRequest) {
         self.message_to(to).requests.push(request);
     }
 
     /// Queues a control message for a group's member on node `to`.
-    pub fn control(&mut self, to: NodeId, group: Partition, control: ControlMessage) {
+    pub fn send_control(&mut self, to: NodeId, group: Partition, control: ControlMessage) {
         self.message_to(to).controls.push((group, control));
     }
 
@@ -435,8 +449,9 @@ impl GroupContext {
         self.message_to(to.node).replies.push((to.rpc_id, reply));
     }
 
-    /// Records a forwarded request, and returns false if it is a network duplicate. Otherwise one
-    /// copy could be rejected and the other executed, while the client sees only the rejection.
+    /// Records a forwarded request, and returns false if the request is a network duplicate.
+    /// Without this check, one copy could be rejected and the other executed, while the client sees
+    /// only the rejection.
     pub fn is_first_delivery(&mut self, sender: RequestSender) -> bool {
         if !self.seen_rpcs.insert(sender) {
             return is_planted(PlantedBug::DuplicateRequestAccepted);
@@ -470,7 +485,7 @@ impl GroupContext {
         }
     }
 
-    /// Emits this step's outgoing messages, one per peer.
+    /// Emits the messages queued while handling the current event, one per peer.
     pub fn flush(&mut self) {
         for (to, mut message) in self.outgoing.drain(..) {
             message.read_index.term_changes = self.term_changes.reported_count();
@@ -496,8 +511,8 @@ impl GroupContext {
         self.effects.push(Effect::Fault { text });
     }
 
-    /// Records a table's derivation from the catalog or from a peer, if it is newer than the known
-    /// one.
+    /// Records a table's history and index definitions, from the catalog or from a peer, if their
+    /// revision is higher than the known revision.
     pub fn learn_derivation(&mut self, derivation: Arc<Derivation>) {
         let current = self.known_derivations.get(&derivation.table);
         if current.is_none_or(|current| current.revision < derivation.revision) {
@@ -505,8 +520,8 @@ impl GroupContext {
         }
     }
 
-    /// Returns the derivations to send along with a request, one for each of its tables that has
-    /// any.
+    /// Returns the history and index definitions of the tables that a request accesses, to be
+    /// forwarded with the request.
     pub fn derivations_for(&self, request: &Request) -> Vec<Arc<Derivation>> {
         if self.known_derivations.is_empty()
             || request.kind == RequestKind::Get
@@ -520,8 +535,8 @@ impl GroupContext {
             tables.sort_unstable();
             tables.dedup();
         }
-        let latest = tables.iter().filter_map(|table| self.known_derivations.get(table));
-        latest.cloned().collect()
+        let derivations = tables.iter().filter_map(|table| self.known_derivations.get(table));
+        derivations.cloned().collect()
     }
 
     /// Emits the effect that runs an operation in the table's module.

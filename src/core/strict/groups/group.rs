@@ -51,7 +51,7 @@ pub(crate) struct RaftGroup {
     pub operation_queues: BTreeMap<ItemKey, VecDeque<LoadedRequest>>,
     /// The deadline that is registered for this group in the shared timer set.
     deadline_ms: Option<u64>,
-    /// The store changes accumulated during the current step.
+    /// The store changes accumulated while handling the current event.
     pub pending_commit: Option<Box<PendingCommit>>,
     pub commits: CommitPipeline,
     /// The incoming snapshot transfer, or `None` if this replica has full state.
@@ -85,8 +85,8 @@ impl RaftGroup {
             overlay: WriteOverlay::new(stored.version_offset),
             responses: ResponseQueue::default(),
             parked_requests: Vec::new(),
-            // Start at a fresh epoch, because reads for an earlier instance of this group may still
-            // complete.
+            // Start at an unused leadership epoch, so that late store replies for an earlier
+            // instance of this group are recognized as stale.
             epoch: ctx.last_job(),
             commit_index: stored.applied.0,
             last_proposed_index: 0,
@@ -159,9 +159,8 @@ impl RaftGroup {
     /// changes as one commit.
     pub fn execute_actions(&mut self, ctx: &mut GroupContext) {
         while !self.core.actions.is_empty() || self.core.responses.needs_round() {
-            // Newly triggered actions run in the next iteration. The vector's allocation is not
-            // reused: by this group's next step it has left the CPU cache, unlike freshly freed
-            // memory.
+            // Take the queued actions; actions that they trigger run in the next iteration. Do not
+            // reuse the vector: by this group's next event its memory has left the CPU cache.
             for action in std::mem::take(&mut self.core.actions) {
                 self.execute_action(ctx, action);
             }
@@ -198,9 +197,9 @@ impl RaftGroup {
             Action::BecameLeader { .. } => self.on_became_leader(ctx),
             Action::BecameFollower { leader } => self.on_became_follower(ctx, leader),
             Action::ReadReady { read_round, .. } => {
-                let mut released = Vec::new();
-                self.core.responses.on_confirmed(read_round, &mut released);
-                send_responses(ctx, released);
+                let mut released_responses = Vec::new();
+                self.core.responses.on_confirmed(read_round, &mut released_responses);
+                send_responses(ctx, released_responses);
             }
             Action::FetchEntries { from } => {
                 let group = self.core.id;
@@ -220,7 +219,7 @@ impl RaftGroup {
                 let applied = self.core.store_applied;
                 let is_witness = self.core.raft.members().is_witness(member);
                 let message = SnapshotMessage::NeedsSnapshot { applied, is_witness };
-                ctx.message(member.node, self.core.id, message);
+                ctx.send_snapshot_message(member.node, self.core.id, message);
             }
         }
     }
@@ -240,7 +239,7 @@ impl RaftGroup {
                 row_repair.on_committed(&entry.command);
             }
             self.core.state.apply(entry, None);
-            // The rest updates only volatile state: caches and scheduled work.
+            // Update the volatile state that depends on the entry: caches and scheduled work.
             match &entry.command {
                 Command::Write(_) | Command::WriteBatch(_) => {
                     ctx.last_write_ms = Some(ctx.now_ms());
@@ -260,8 +259,8 @@ impl RaftGroup {
                 Command::BumpVersions { offset: version_offset } => {
                     self.core.overlay.set_version_offset(entry.index, *version_offset)
                 }
-                Command::DropTable(dropped) => {
-                    ctx.known_derivations.remove(&dropped.table);
+                Command::DropTable(table_drop) => {
+                    ctx.known_derivations.remove(&table_drop.table);
                     ctx.purges.add(self.core.id);
                 }
                 _ => {}
@@ -269,14 +268,14 @@ impl RaftGroup {
         }
         self.core.overlay.commit(&entries);
         let is_witness = self.snapshot.is_some() && self.is_witness() == Some(true);
-        let applicable = match &mut self.snapshot {
+        let entries_to_apply = match &mut self.snapshot {
             Some(snapshot) => snapshot.buffer_entries(entries, is_witness),
             None => entries,
         };
-        self.queue_for_apply(applicable);
-        let mut released = Vec::new();
-        self.core.responses.on_committed(self.core.commit_index, &mut released);
-        send_responses(ctx, released);
+        self.queue_for_apply(entries_to_apply);
+        let mut released_responses = Vec::new();
+        self.core.responses.on_committed(self.core.commit_index, &mut released_responses);
+        send_responses(ctx, released_responses);
         self.resume_parked(ctx);
     }
 
@@ -291,19 +290,21 @@ impl RaftGroup {
     pub fn on_became_leader(&mut self, ctx: &mut GroupContext) {
         ctx.needs_membership_check = true;
         if !self.has_full_state() {
-            // Without full state, this leader can only catch up another member and transfer
-            // leadership.
+            // Transfer leadership: a leader that lacks some of the group's items cannot serve
+            // requests.
             return self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
         }
         self.core.epoch += 1;
         self.leadership_ack = None;
         self.purge.reset();
         self.outbox = OutboxDelivery::default();
-        // Only a group that derives rows can have outbox records.
+        // Scan the outbox of global index updates only if the group has history or index
+        // definitions.
         if !self.core.state.derivations.is_empty() {
             self.outbox.schedule(ctx.now_ms());
         }
-        // A member without full state may transfer leadership back to a node that is shutting down.
+        // Transfer leadership again if this node is shutting down: a member that lacks items may
+        // have handed leadership back.
         let must_transfer = ctx.is_stopping && !self.core.is_leader;
         if self.core.is_leader {
             // The leadership transfer was aborted, so resume the pending ReadIndex rounds.
@@ -326,21 +327,22 @@ impl RaftGroup {
         self.core.epoch += 1;
         self.core.is_leader = false;
         self.purge.reset();
-        // The new leader may overwrite the uncommitted proposals with a shorter log.
+        // Forget the uncommitted proposals: the new leader may overwrite them with a shorter log.
         self.core.last_proposed_index = self.core.commit_index;
         self.derivations = PendingDerivations::default();
         self.outbox = OutboxDelivery::default();
         self.core.overlay.on_became_follower(self.core.commit_index);
         self.core.parked_requests.extend(self.intents.drain());
         let leader = leader.map(|leader| leader.node);
-        for ready in self.core.responses.drain() {
-            let reply = MemberReply::NotLeader { leader, may_have_applied: ready.is_logged };
-            ctx.reply(ready.sender, reply);
+        for pending_response in self.core.responses.drain() {
+            let reply =
+                MemberReply::NotLeader { leader, may_have_applied: pending_response.is_logged };
+            ctx.reply(pending_response.sender, reply);
         }
         self.redirect_repair_waiters(ctx, leader);
         if leader.is_some() {
-            // The new leader has just sent a message, so redirect to it even if the failure
-            // detector suspects it.
+            // Redirect the waiting requests to the new leader, even if the failure detector
+            // suspects its node: the leader has just sent a message.
             for pending in std::mem::take(&mut self.core.parked_requests) {
                 let reply = MemberReply::NotLeader { leader, may_have_applied: false };
                 ctx.reply(pending.sender, reply);
@@ -414,8 +416,8 @@ impl RaftGroup {
         self.core.raft.members().all().map(|member| member.node)
     }
 
-    /// Reports a suspected node to Raft. An idle group ignores the failure of its leader until it
-    /// is used.
+    /// Reports a suspected node to Raft. An idle group ignores the failure of its leader until the
+    /// group gets a request.
     pub fn on_node_down(&mut self, ctx: &mut GroupContext, node: NodeId) {
         let hosts_leader = self.core.raft.leader().is_some_and(|leader| leader.node == node);
         let is_used = ctx.now_ms() < self.last_used_ms + RECENT_USE_WINDOW_MS;
@@ -426,7 +428,8 @@ impl RaftGroup {
         }
     }
 
-    /// Submits the store changes accumulated in this step, or queues them behind failed commits.
+    /// Submits the store changes accumulated for the current event, or queues the changes behind
+    /// failed commits.
     pub fn flush_commit(&mut self, ctx: &mut GroupContext) {
         let Some(mut batch) = self.pending_commit.take() else {
             return;
@@ -474,9 +477,9 @@ impl RaftGroup {
 }
 
 /// Sends responses that have been released from the response queue.
-pub(super) fn send_responses(ctx: &mut GroupContext, released: Vec<PendingResponse>) {
-    for ready in released {
-        ctx.respond(ready.sender, ready.response);
+pub(super) fn send_responses(ctx: &mut GroupContext, released_responses: Vec<PendingResponse>) {
+    for pending_response in released_responses {
+        ctx.respond(pending_response.sender, pending_response.response);
     }
 }
 

@@ -50,22 +50,24 @@ impl GroupCore {
         Some(self.last_proposed_index)
     }
 
-    /// Submits a store read. The overlay retains later writes until the job's handler ends the read.
+    /// Submits a store read. The in-memory overlay of recent writes retains later writes until the
+    /// job's handler ends the read.
     pub fn submit_read(&mut self, ctx: &mut GroupContext, read: StrictStoreRequest, job: Job) {
         self.overlay.begin_read(ctx.submit_to_store(read, job));
     }
 
-    /// Sends a response once `index` is committed and `round` is confirmed. 0 skips a condition.
+    /// Sends a response once log entry `index` is committed and ReadIndex round `round` is
+    /// confirmed. Pass 0 for either to skip that wait.
     pub fn respond_after(
         &mut self,
         ctx: &mut GroupContext,
         index: Index,
         round: ReadRound,
-        ready: PendingResponse,
+        pending_response: PendingResponse,
     ) {
-        let mut released = Vec::new();
-        self.responses.add(index, round, ready, &mut released);
-        send_responses(ctx, released);
+        let mut released_responses = Vec::new();
+        self.responses.add(index, round, pending_response, &mut released_responses);
+        send_responses(ctx, released_responses);
     }
 
     /// Returns the item version of the next proposed write.
@@ -78,15 +80,17 @@ impl GroupCore {
         self.parked_requests.push(pending);
     }
 
-    /// Asks the preferred leader to campaign, or campaigns locally if that is this node or it is
-    /// down.
+    /// Asks the preferred leader to campaign. Campaigns locally instead if the preferred leader is
+    /// this node or is down.
     pub fn request_election(&mut self, ctx: &mut GroupContext) {
-        let preferred: Option<NodeId> =
-            self.raft.members().voters.first().map(|preferred| preferred.node);
-        match preferred
-            .filter(|preferred| *preferred != ctx.me.node && !ctx.down_nodes.contains(preferred))
-        {
-            Some(preferred) => ctx.control(preferred, self.id, ControlMessage::Campaign),
+        let preferred_leader: Option<NodeId> =
+            self.raft.members().voters.first().map(|preferred_leader| preferred_leader.node);
+        match preferred_leader.filter(|preferred_leader| {
+            *preferred_leader != ctx.me.node && !ctx.down_nodes.contains(preferred_leader)
+        }) {
+            Some(preferred_leader) => {
+                ctx.send_control(preferred_leader, self.id, ControlMessage::Campaign)
+            }
             None => self.raft.campaign(ctx.now_ms(), &mut self.actions),
         }
     }
@@ -104,14 +108,14 @@ impl GroupCore {
         if is_planted(PlantedBug::RejectionSkipsReadIndex) {
             round = 0;
         }
-        // This rejection may depend on an uncommitted deduplication horizon, which only this leader
-        // can have proposed.
+        // Hold a `DedupRecordExpired` rejection until all proposals are committed: it may result
+        // from an uncommitted expiry of deduplication records.
         let index = match response {
             Response::Rejected(Rejection::DedupRecordExpired) => self.last_proposed_index,
             _ => observed_index,
         };
-        let ready = PendingResponse { sender, response, is_logged: false };
-        self.respond_after(ctx, index, round, ready);
+        let pending_response = PendingResponse { sender, response, is_logged: false };
+        self.respond_after(ctx, index, round, pending_response);
     }
 
     /// Proposes to expire the deduplication records of requests first sent before this time.
@@ -122,7 +126,8 @@ impl GroupCore {
         }
     }
 
-    /// Merges the committed writes from the overlay into a page read from the store.
+    /// Merges recently committed writes, which the store may not have applied yet, into a page read
+    /// from the store.
     pub fn merge_committed_writes(
         &self,
         scan: &RangeScan,
@@ -132,15 +137,16 @@ impl GroupCore {
         self.merge_overlay(scan, &stored, stored_page.resume_after.as_ref(), self.commit_index)
     }
 
-    /// Merges the overlay's writes through index `up_to` into the stored items.
+    /// Merges the recent in-memory writes up to log index `up_to` into the items read from the
+    /// store.
     pub fn merge_overlay(
         &self,
         scan: &RangeScan,
-        stored: &BTreeMap<ItemKey, Item>,
+        stored_items: &BTreeMap<ItemKey, Item>,
         resume_after: Option<&ItemKey>,
         up_to: Index,
     ) -> RangeScanPage {
-        let mut items = stored.clone();
+        let mut items = stored_items.clone();
         let is_beyond_page = |key: &ItemKey| {
             resume_after.is_some_and(|resume_after| {
                 if scan.reverse { key < resume_after } else { key > resume_after }
@@ -151,7 +157,7 @@ impl GroupCore {
         } else {
             self.overlay.items(&scan.range, up_to)
         };
-        // Keys beyond the end of the store's page belong to the next page.
+        // Skip item keys beyond the end of the store's page: those items belong to the next page.
         for (key, (_, new_state)) in
             overlay_items.into_iter().filter(|(key, _)| !is_beyond_page(key))
         {

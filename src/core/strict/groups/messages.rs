@@ -17,7 +17,7 @@ use crate::request::{Request, Response};
 use crate::storage::{SnapshotCursor, SnapshotPage};
 use crate::well_formed::in_range;
 
-/// A batch of everything that a node's Raft groups send to one peer in one step.
+/// A batch of everything that a node's Raft groups send to one peer while handling one event.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Message {
     /// The sender's bootstrap id, or 0 before the bootstrap. Nodes with different ids ignore each
@@ -31,7 +31,7 @@ pub struct Message {
     pub(super) raft: Vec<(Partition, raft::Message)>,
     /// Snapshot transfer and row repair messages, by group.
     pub(super) snapshot: Vec<(Partition, SnapshotMessage)>,
-    /// True if the receiver should reply, so that the sender learns its store id.
+    /// True if the receiver should reply, so that the sender learns the receiver's store id.
     pub(super) hello: bool,
     pub(super) controls: Vec<(Partition, ControlMessage)>,
     pub(super) requests: Vec<ForwardedRequest>,

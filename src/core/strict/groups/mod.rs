@@ -99,9 +99,9 @@ pub enum Event {
     NodeDown { node: NodeId },
     /// A suspected peer is responding again.
     NodeUp { node: NodeId },
-    /// Strict tables exist, and `primaries` lists the nodes that should hold each partition,
-    /// preferred leader first. `nodes` includes leaving nodes, which may know of a bootstrap that
-    /// the others missed. The runtime sends this on every layout change.
+    /// Sent by the runtime on every layout change once strict tables exist. `primaries` lists the
+    /// nodes that should hold each partition, preferred leader first. `nodes` includes leaving
+    /// nodes, which may know of a bootstrap that the other nodes missed.
     LayoutChanged {
         primaries: Vec<(Partition, Vec<NodeId>)>,
         nodes: Vec<NodeId>,
@@ -131,7 +131,8 @@ pub enum Event {
 /// An effect that a node's Raft groups request from the runtime.
 #[derive(Debug)]
 pub enum Effect {
-    /// Send a message. Each step emits at most one message per peer, which covers all groups.
+    /// Send a message to a peer. Each handled event produces at most one message per peer, which
+    /// carries the traffic of all Raft groups.
     Send { to: NodeId, message: Message },
     /// Submit a store request, and return its reply with this job id.
     Store { job: u64, client_request_id: StrictStoreRequest },
@@ -177,7 +178,8 @@ pub struct RaftGroups {
     status_checks: StatusChecks,
     scrub: ScrubProgress,
     audit: ReplicaAudit,
-    /// The groups that this node led when shutdown began, each with its leadership epoch.
+    /// The Raft groups that this node led when shutdown began, each with its count of leadership
+    /// changes (epoch) at that time.
     shutdown_transfers: Option<Vec<(Partition, u64)>>,
     dedup_limiter: DedupLimiter,
 }
@@ -506,8 +508,8 @@ impl RaftGroups {
         self.advance_resets();
         // Each deadline fires once. A group that is still due afterwards, for example while waiting
         // for the store before a retry, runs on the next tick.
-        let later = self.ctx.deadlines.split_off(&(now_ms + 1, Partition(0)));
-        for (due_ms, partition) in std::mem::replace(&mut self.ctx.deadlines, later) {
+        let future_deadlines = self.ctx.deadlines.split_off(&(now_ms + 1, Partition(0)));
+        for (due_ms, partition) in std::mem::replace(&mut self.ctx.deadlines, future_deadlines) {
             self.with_group(partition, |group, ctx| group.on_deadline(ctx, due_ms));
         }
         self.time_out_probes();

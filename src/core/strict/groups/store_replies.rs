@@ -107,11 +107,11 @@ impl RaftGroups {
                     group.on_store_commit(ctx, batch, reply);
                 });
             }
-            Job::ListKeysToDelete(group, step) => {
-                self.with_group(group, |group, ctx| group.on_keys_to_delete(ctx, step, reply));
+            Job::ListKeysToDelete(group, step_id) => {
+                self.with_group(group, |group, ctx| group.on_keys_to_delete(ctx, step_id, reply));
             }
-            // The replica was discarded during the read, so the receiver would mistake missing
-            // items for deleted ones.
+            // Drop the page if the replica was discarded during the read: the receiver would
+            // mistake missing items for deleted ones.
             Job::ReadSnapshotPage { group, .. } if !self.has_full_state(group) => {}
             Job::ReadSnapshotPage { group, to, rpc_id: id } => {
                 on_page_read(&mut self.ctx, (group, to, id), reply);
@@ -120,13 +120,13 @@ impl RaftGroups {
                 let reply = reply.ok().filter(|_| self.has_full_state(group));
                 row_repair::on_row_read(&mut self.ctx, group, to, reply);
             }
-            Job::FindCorruptRows(partition, step) => {
+            Job::FindCorruptRows(partition, step_id) => {
                 self.with_group(partition, |group, ctx| {
-                    group.on_corruption_scan(ctx, step, reply);
+                    group.on_corruption_scan(ctx, step_id, reply);
                 });
             }
-            Job::WriteRepairedRow(partition, step) => {
-                self.with_group(partition, |group, ctx| group.on_row_repaired(ctx, step));
+            Job::WriteRepairedRow(partition, step_id) => {
+                self.with_group(partition, |group, ctx| group.on_row_repaired(ctx, step_id));
             }
             Job::Join(partition) => self.on_joined(partition, reply.is_ok()),
             Job::ScanDroppedTable { group, epoch, table, pending } => {
@@ -267,10 +267,10 @@ fn on_page_read(
 ) {
     match reply {
         Ok(StrictStoreReply::SnapshotPage(page)) => {
-            ctx.message(to, group, SnapshotMessage::PageResponse { rpc_id, page })
+            ctx.send_snapshot_message(to, group, SnapshotMessage::PageResponse { rpc_id, page })
         }
         Ok(_) => {}
-        // The requester times out and tries another replica.
+        // Only log the error: the requester times out and tries another replica.
         Err(error) => ctx.log_fault(format!(
             "failed to read a snapshot page of partition {} for node {to}: {error}",
             group.0

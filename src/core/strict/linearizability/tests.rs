@@ -27,10 +27,10 @@ fn put_if(condition: Condition, value: &str) -> RegisterRequest {
 }
 
 fn put(invoked_at: u64, completed_at: u64, value: &str, version: u64) -> Operation {
-    operation(invoked_at, completed_at, put_if(Condition::None, value), done(version))
+    operation(invoked_at, completed_at, put_if(Condition::None, value), write_succeeded(version))
 }
 
-fn done(version: u64) -> RegisterResponse {
+fn write_succeeded(version: u64) -> RegisterResponse {
     RegisterResponse::Write(WriteOutcome::Done { version: Version(version) })
 }
 
@@ -40,7 +40,7 @@ fn condition_failed(version: Option<u64>) -> RegisterResponse {
 
 fn delete(invoked_at: u64, completed_at: u64, version: u64) -> Operation {
     let request = RegisterRequest::Delete { condition: Condition::None };
-    operation(invoked_at, completed_at, request, done(version))
+    operation(invoked_at, completed_at, request, write_succeeded(version))
 }
 
 fn get(invoked_at: u64, completed_at: u64, read: Option<(&str, u64)>) -> Operation {
@@ -107,17 +107,23 @@ fn conditional_write_outcomes_must_match_state() {
         operation(invoked_at, invoked_at + 10, put_if(Condition::Absent, value), response)
     };
     assert_linearizable(&[
-        put_if_absent(1, "a", done(1)),
+        put_if_absent(1, "a", write_succeeded(1)),
         put_if_absent(2, "b", condition_failed(Some(1))),
     ]);
-    assert_violation(&[put_if_absent(1, "a", done(1)), put_if_absent(2, "b", done(2))], 2);
+    assert_violation(
+        &[put_if_absent(1, "a", write_succeeded(1)), put_if_absent(2, "b", write_succeeded(2))],
+        2,
+    );
     assert_violation(&[put_if_absent(1, "a", condition_failed(None))], 1);
     let version_is = |version: u64| Condition::VersionIn(vec![Version(version)]);
     let compare_and_swap =
         |version, response| operation(5, 6, put_if(version_is(version), "b"), response);
-    assert_linearizable(&[put(1, 2, "a", 1), compare_and_swap(1, done(2))]);
+    assert_linearizable(&[put(1, 2, "a", 1), compare_and_swap(1, write_succeeded(2))]);
     assert_violation(&[put(1, 2, "a", 1), compare_and_swap(1, condition_failed(Some(1)))], 1);
-    assert_violation(&[put(1, 2, "a", 1), put(3, 4, "c", 2), compare_and_swap(1, done(3))], 2);
+    assert_violation(
+        &[put(1, 2, "a", 1), put(3, 4, "c", 2), compare_and_swap(1, write_succeeded(3))],
+        2,
+    );
 }
 
 #[test]
@@ -137,14 +143,14 @@ fn indeterminate_write_takes_effect_at_most_once() {
     assert_violation(&[successful_delete], 1);
     assert_linearizable(&[put(1, 2, "b", 1), indeterminate_delete(3), get(4, 5, None)]);
     // An indeterminate write takes effect at most once, and not before its invocation.
-    let twice = [
+    let delete_applied_twice = [
         put(0, 1, "b", 1),
         indeterminate_delete(2),
         get(3, 4, None),
         put(5, 6, "c", 2),
         get(7, 8, None),
     ];
-    assert!(check(&twice).is_err());
+    assert!(check(&delete_applied_twice).is_err());
     assert!(check(&[put(1, 2, "b", 1), get(3, 4, None), indeterminate_delete(5)]).is_err());
 }
 
@@ -154,7 +160,7 @@ fn long_history_is_checked_quickly() {
     for round in 0..3_000_u64 {
         let (at, value) = (round * 10, format!("{round}"));
         let put = |value: &str| put_if(Condition::None, value);
-        operations.push(operation(at, at + 12, put(&value), done(2 * round + 1)));
+        operations.push(operation(at, at + 12, put(&value), write_succeeded(2 * round + 1)));
         operations.push(get(at + 1, at + 14, Some((&value, 2 * round + 1))));
         operations.push(get(at + 12, at + 14, Some((&value, 2 * round + 1))));
         if round % 10 == 0 {
@@ -187,7 +193,7 @@ fn observed_indeterminate_write_is_reserved_for_its_read() {
     assert_linearizable(&[
         indeterminate(1, put_if(Condition::None, "a")),
         indeterminate(2, put_if(Condition::None, "b")),
-        operation(3, 4, put_if(Condition::Exists, "c"), done(4)),
+        operation(3, 4, put_if(Condition::Exists, "c"), write_succeeded(4)),
         get(5, 6, Some(("a", 5))),
     ]);
 }

@@ -34,8 +34,8 @@ impl Raft {
         if *voters == [self.me] {
             self.deadline_ms = Some(self.now_ms);
         } else if self.hard_state.voted_for == Some(self.me) {
-            // This member was probably the leader before the restart, and quiescent followers still
-            // rely on it.
+            // Campaign early: this member was probably the leader before the restart, and idle
+            // followers run no election timer.
             self.schedule_fast_election();
         } else {
             self.reset_election_timer();
@@ -50,8 +50,8 @@ impl Raft {
 
     /// Shortens the election timer, for when the group is known to need a leader.
     fn schedule_fast_election(&mut self) {
-        // A member without full state campaigns later, because as leader it could only transfer
-        // leadership.
+        // Delay the election on a member that lacks items: as leader, such a member could only
+        // transfer leadership.
         let delay_ms = if self.has_full_state { 0 } else { FAST_ELECTION_TIMEOUT_MS };
         let fast_deadline_ms = self.now_ms + delay_ms + self.random_below(FAST_ELECTION_TIMEOUT_MS);
         let earliest =
@@ -95,7 +95,8 @@ impl Raft {
         self.is_hard_state_dirty = true;
         self.become_role(Role::Follower(FollowerState::default()), actions);
         if was_leader {
-            // No new leader is known yet, and the deposed leader has the most up-to-date log.
+            // Campaign again soon: no new leader is known yet, and the deposed leader has the most
+            // up-to-date log.
             self.deadline_ms = None;
             self.schedule_fast_election();
         } else if self.deadline_ms.is_none() {
@@ -114,7 +115,8 @@ impl Raft {
             self.election_attempts += 1;
             self.start_pre_vote(actions);
         } else {
-            // The runtime restarts the timer when a node recovers or a request is waiting.
+            // Stop the election timer. The runtime restarts the timer when a node recovers or a
+            // request is waiting.
             self.become_role(Role::Follower(FollowerState::default()), actions);
             self.deadline_ms = None;
         }
@@ -337,7 +339,8 @@ impl Raft {
         }
     }
 
-    /// Marks a node as reachable again. A leader resumes replication to it.
+    /// Marks a node as reachable again. If this member is the leader, replication to that node
+    /// resumes.
     pub fn on_node_up(&mut self, now_ms: u64, node: NodeId, actions: &mut Vec<Action>) {
         self.now_ms = now_ms;
         self.down_nodes.retain(|other| *other != node);

@@ -97,14 +97,15 @@ impl Raft {
         prev_log: (Index, Term),
         entries: Vec<Arc<Entry>>,
     ) -> Option<Index> {
-        let committed = self.log.commit_index();
-        // Committed entries are identical on all members and need no consistency check.
-        if prev_log.0 > committed && self.log.term(prev_log.0) != Some(prev_log.1) {
+        let commit_index = self.log.commit_index();
+        // Run the consistency check only for an uncommitted `prev_log`: committed entries are
+        // identical on all members.
+        if prev_log.0 > commit_index && self.log.term(prev_log.0) != Some(prev_log.1) {
             return None;
         }
         let matching_index = entries.last().map_or(prev_log.0, |entry| entry.index);
         for entry in entries {
-            if entry.index <= committed {
+            if entry.index <= commit_index {
                 continue;
             }
             match self.log.term(entry.index) {

@@ -32,8 +32,7 @@ pub struct LeaderState {
     pub has_committed_in_term: bool,
     /// True if the leader has announced quiescence to its followers.
     is_quiescent: bool,
-    /// The latest ReadIndex round that a read waits for. The next two fields are the latest rounds
-    /// sent to followers and acknowledged by a quorum.
+    /// The latest ReadIndex round that a read is waiting for.
     requested_round: u64,
     sent_round: u64,
     confirmed_round: u64,
@@ -66,8 +65,8 @@ impl LeaderState {
     }
 
     /// Returns true if every full replica in the target membership has the log up to
-    /// `compaction_index`, where a witness's log starts. Any one of them can then recover the whole
-    /// state together with that witness.
+    /// `compaction_index`, where the log of a witness (log-only voter) starts. Any one full replica
+    /// plus the witness can then recover the whole state.
     pub fn full_replicas_reach(
         &self,
         target_membership: &Membership,
@@ -85,35 +84,40 @@ impl LeaderState {
         self.followers.iter().find(|follower| follower.member == member)
     }
 
-    /// Selects the followers that receive a ReadIndex round, and returns the highest of them. It
-    /// picks the lowest members that complete a majority, so that rounds of many groups share one
-    /// message to the same peer. Returns `None` to select all, if the membership is changing or a
-    /// selected follower is down or slow. The other followers get the round with the next heartbeat
-    /// if it is still pending.
+    /// Selects the followers that receive a ReadIndex round, and returns the selected follower with
+    /// the highest member id.
+    ///
+    /// Selects the lowest member ids that complete a majority, so that the rounds of many groups
+    /// share one message to the same peer. The other followers get a still pending round with the
+    /// next heartbeat. Returns `None`, meaning all followers, if the membership is changing or a
+    /// selected follower is down or slow.
     fn read_quorum_cutoff(
         &self,
         members: &Membership,
         read_round: u64,
-        down: &[NodeId],
+        down_nodes: &[NodeId],
     ) -> Option<Member> {
         if self.followers.iter().all(|follower| follower.sent_round == read_round) {
             return None;
         }
         let is_changing = !members.outgoing_voters.is_empty() || !members.learners.is_empty();
-        let needed = members.voters.len() / 2;
-        if is_changing || needed == 0 || self.followers.len() + 1 != members.voters.len() {
+        let required_followers = members.voters.len() / 2;
+        if is_changing
+            || required_followers == 0
+            || self.followers.len() + 1 != members.voters.len()
+        {
             return None;
         }
         let mut followers: Vec<&FollowerProgress> = self.followers.iter().collect();
         followers.sort_unstable_by_key(|follower| follower.member);
-        let quorum = &followers[..needed];
+        let quorum = &followers[..required_followers];
         let has_pending_response = |follower: &&FollowerProgress| {
             follower.acknowledged_round < follower.sent_round && follower.sent_round < read_round
         };
-        let is_down = |follower: &&FollowerProgress| down.contains(&follower.member.node);
+        let is_down = |follower: &&FollowerProgress| down_nodes.contains(&follower.member.node);
         let is_unresponsive =
             quorum.iter().any(|follower| has_pending_response(follower) || is_down(follower));
-        (!is_unresponsive).then(|| followers[needed - 1].member)
+        (!is_unresponsive).then(|| followers[required_followers - 1].member)
     }
 }
 
@@ -160,7 +164,7 @@ impl AppendHeader {
         actions: &mut Vec<Action>,
     ) -> Option<Index> {
         while follower.next_index <= log.last().0 && follower.can_send() {
-            let Some(prev_log) = follower.prev_index(log) else {
+            let Some(prev_log) = follower.prev_log(log) else {
                 return Some(follower.next_index - 1);
             };
             if !log.is_in_memory(follower.next_index) {
@@ -179,7 +183,7 @@ impl AppendHeader {
         log: &RaftLog,
         actions: &mut Vec<Action>,
     ) {
-        let prev_log = follower.prev_index(log).unwrap_or_default();
+        let prev_log = follower.prev_log(log).unwrap_or_default();
         self.send(follower, prev_log, Vec::new(), actions);
     }
 }
@@ -360,12 +364,14 @@ impl Raft {
             return None;
         };
         let match_index = leader_state.followers.iter().map(|follower| follower.match_index);
-        // A follower that lags too far gets a snapshot, so that it does not block compaction.
+        // Compact up to the slowest follower, or further if the log exceeds its retention limit. A
+        // follower left behind gets a snapshot.
         let compaction_index = match_index.fold(self.log.persisted_index(), Index::min);
         let mut compaction_index = compaction_index.max(self.log.forced_compaction_index());
         let members = &self.log.members().1;
         if !members.witnesses.is_empty() {
-            // Witnesses cannot supply a snapshot, so retain every entry that a voter still needs.
+            // Retain every entry that a voter still needs: witnesses (log-only voters) cannot
+            // supply a snapshot.
             let has_vote = |follower: &&FollowerProgress| {
                 members.voters.contains(&follower.member)
                     || members.outgoing_voters.contains(&follower.member)
@@ -416,7 +422,7 @@ impl Raft {
         read_round: u64,
         (has_full_state, follower_compaction_index): (bool, Index),
     ) {
-        let (compaction_index, last) = (self.log.compaction_index(), self.log.last().0);
+        let (compaction_index, last_index) = (self.log.compaction_index(), self.log.last().0);
         let learners = &self.log.members().1.learners;
         let Role::Leader(leader_state) = &mut self.role else {
             return;
@@ -427,7 +433,7 @@ impl Raft {
         };
         if follower.detect_lost_entries(match_index, rejected_index.is_some(), self.now_ms) {
             // The follower lost acknowledged entries, so probe its log again as after an election.
-            *follower = FollowerProgress::new(from, last, self.now_ms);
+            *follower = FollowerProgress::new(from, last_index, self.now_ms);
             return self.unquiesce();
         }
         let may_have_lost_entries = follower.regressed_since_ms.is_some();
@@ -466,7 +472,7 @@ impl Raft {
         leader_state.pending_fetch.take_if(|(requested_index, _)| *requested_index == from);
         let entries: Vec<Arc<Entry>> = entries.into_iter().map(Arc::new).collect();
         for follower in &mut leader_state.followers {
-            let prev_log = follower.prev_index(&self.log);
+            let prev_log = follower.prev_log(&self.log);
             let needed_index = follower.next_index - u64::from(prev_log.is_none());
             let is_in_memory = prev_log.is_some() && self.log.is_in_memory(follower.next_index);
             if needed_index != from || is_in_memory || !follower.can_send() {
@@ -492,9 +498,9 @@ impl Raft {
     /// Returns true if all live followers have caught up and no commit, leadership transfer or
     /// feasible membership change is pending.
     fn can_quiesce(&self, leader_state: &LeaderState) -> bool {
-        let last = self.log.last().0;
+        let last_index = self.log.last().0;
         let is_caught_up = |follower: &FollowerProgress| {
-            follower.match_index == last && follower.regressed_since_ms.is_none()
+            follower.match_index == last_index && follower.regressed_since_ms.is_none()
                 || self.is_down(follower.member)
         };
         let is_up = |member: &Member| !self.is_down(*member);
@@ -503,8 +509,8 @@ impl Raft {
             .is_some_and(|target_membership| target_membership.voters.iter().all(is_up))
             && leader_state.transfer.is_none()
             && self.has_full_state
-            && self.log.commit_index() == last
-            && self.log.persisted_index() == last
+            && self.log.commit_index() == last_index
+            && self.log.persisted_index() == last_index
             && leader_state.followers.iter().all(is_caught_up)
     }
 
@@ -521,12 +527,12 @@ impl Raft {
             None => u64::from(member == self.me),
         };
         if quorum_value(self.members(), has_recent_contact) == 0 {
-            // The unreachable majority may already have elected another leader.
+            // Step down: the unreachable majority may already have elected another leader.
             self.become_role(Role::Follower(FollowerState::default()), actions);
             return self.reset_election_timer();
         }
-        // A group under steady writes does not quiesce: each append carries the commit index of the
-        // previous one.
+        // Do not quiesce under steady writes: the next AppendEntries message will carry the commit
+        // index anyway.
         let is_in_use = !leader_state.is_quiescent
             && leader_state.followers.iter().any(|follower| follower.sent_since_heartbeat);
         let can_quiesce = !is_in_use && self.can_quiesce(leader_state);
@@ -536,8 +542,9 @@ impl Raft {
         let enters_quiescence = can_quiesce && !leader_state.is_quiescent;
         leader_state.is_quiescent = can_quiesce;
         leader_state.catch_up_index = self.log.commit_index();
-        let is_done = can_quiesce && leader_state.requested_round == leader_state.confirmed_round;
-        self.deadline_ms = (!is_done).then_some(now_ms + HEARTBEAT_INTERVAL_MS);
+        let can_stop_timer =
+            can_quiesce && leader_state.requested_round == leader_state.confirmed_round;
+        self.deadline_ms = (!can_stop_timer).then_some(now_ms + HEARTBEAT_INTERVAL_MS);
         self.broadcast_heartbeat(enters_quiescence, actions);
     }
 
@@ -553,8 +560,8 @@ impl Raft {
         let now_ms = self.now_ms;
         let has_pending_read = leader_state.requested_round > leader_state.confirmed_round;
         for follower in &mut leader_state.followers {
-            // A slow disk delays the acknowledgement of entries, so heartbeats are still needed to
-            // detect liveness.
+            // Send a heartbeat to a silent follower even if it was just sent entries: a slow disk
+            // delays the acknowledgement of entries, but not of heartbeats.
             let has_recent_contact = now_ms < follower.last_contact_ms + 3 * HEARTBEAT_INTERVAL_MS;
             let was_sent_recently =
                 std::mem::take(&mut follower.sent_since_heartbeat) && has_recent_contact;

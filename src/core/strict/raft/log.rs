@@ -125,7 +125,8 @@ impl RaftLog {
     /// Returns the index up to which the log is compacted even if followers still need it, or 0
     /// while the log is within its retention limit.
     pub fn forced_compaction_index(&self) -> Index {
-        // Uncommitted entries do not show that a follower is lagging.
+        // Force compaction only if the newest segment is committed: a long uncommitted tail does
+        // not mean that a follower is lagging.
         let exceeds_retention = self.segment_ends.len() >= MAX_RETAINED_SEGMENTS
             && self.segment_ends.back().is_some_and(|last| *last <= self.commit_index);
         let first = self.segment_ends.front().copied();
@@ -142,7 +143,8 @@ impl RaftLog {
         write_id: u64,
     ) -> bool {
         let has_entry = self.term(index) == Some(term);
-        // The disk still holds the old log until the snapshot write completes.
+        // Stop counting discarded entries as persisted: the disk holds the old log until the
+        // snapshot write completes.
         let max_valid_index = if has_entry { Index::MAX } else { self.applied_index };
         self.persisted_index = self.persisted_index.min(max_valid_index);
         for (_, last) in &mut self.pending_writes {
@@ -250,11 +252,11 @@ impl RaftLog {
     /// Returns up to `max_bytes` of entries, but at least one if any exists, starting at the
     /// in-memory index `from`.
     pub fn entries_from(&self, from: Index, max_bytes: usize) -> Vec<Arc<Entry>> {
-        let skipped = usize::try_from(from - self.before_first.0 - 1).unwrap_or(usize::MAX);
+        let skip_count = usize::try_from(from - self.before_first.0 - 1).unwrap_or(usize::MAX);
         let mut remaining_bytes = max_bytes;
         let mut count = 0;
-        let rest = self.entries.iter().skip(skipped);
-        for entry in rest.clone() {
+        let remaining_entries = self.entries.iter().skip(skip_count);
+        for entry in remaining_entries.clone() {
             let size = entry_size_bytes(entry);
             if size > remaining_bytes && count > 0 {
                 break;
@@ -262,7 +264,7 @@ impl RaftLog {
             remaining_bytes = remaining_bytes.saturating_sub(size);
             count += 1;
         }
-        rest.take(count).cloned().collect()
+        remaining_entries.take(count).cloned().collect()
     }
 
     /// Returns the total size of the entries in memory.
@@ -280,8 +282,9 @@ impl RaftLog {
         self.compaction_index = self.compaction_index.max(index.min(self.commit_index));
         let evictable_index = self.applied_index.min(self.persisted_index);
         while let Some(first) = self.entries.front() {
-            let needed = first.index > self.compaction_index && self.bytes <= MAX_CACHED_BYTES;
-            if first.index > evictable_index || needed {
+            let must_stay_cached =
+                first.index > self.compaction_index && self.bytes <= MAX_CACHED_BYTES;
+            if first.index > evictable_index || must_stay_cached {
                 return;
             }
             self.before_first = (first.index, first.term);
@@ -305,16 +308,19 @@ impl RaftLog {
         })
     }
 
-    /// Returns true if the committed membership excludes the member, and the member's log, which
-    /// ends at `last`, lacks that entry or is older than the local log.
+    /// Returns true if `member` was removed from the group: the committed membership excludes
+    /// `member`, and the member's log, which ends at `last`, lacks that membership entry or is less
+    /// up to date than the local log.
     pub fn is_removed_member(&self, member: Member, last: (Index, Term)) -> bool {
         let (index, members) = &self.memberships[0];
         let (last_index, term) = self.last();
         let contains_member = |members: &Membership| members.all().any(|other| other == member);
-        // A member that has just joined does not know the membership yet.
-        let is_known = !members.voters.is_empty();
-        let is_older = (last.1, last.0) < (term, last_index) && !contains_member(&self.members().1);
-        is_known && (last.0 < *index || is_older) && !contains_member(members)
+        // Report no removal while the local membership is empty, as on a member that has just
+        // joined.
+        let is_membership_known = !members.voters.is_empty();
+        let is_log_behind =
+            (last.1, last.0) < (term, last_index) && !contains_member(&self.members().1);
+        is_membership_known && (last.0 < *index || is_log_behind) && !contains_member(members)
     }
 }
 

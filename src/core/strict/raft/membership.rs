@@ -41,7 +41,8 @@ impl Raft {
             leader_state.target_membership =
                 Some(target).filter(|_| !is_unchanged && has_full_replica_majority);
             if leader_state.target_membership.is_some() {
-                // The change needs fresh responses from the followers.
+                // Resume heartbeats: the membership change needs fresh responses from the
+                // followers.
                 self.unquiesce();
             }
             self.advance(actions);
@@ -77,13 +78,17 @@ impl Raft {
             let is_ready = |member: &Member| {
                 let is_witness = target.witnesses.contains(member);
                 match leader_state.progress_of(*member) {
-                    Some(other) => {
-                        let reached_index =
-                            if is_witness { other.match_index } else { other.full_state_index };
+                    Some(follower) => {
+                        let reached_index = if is_witness {
+                            follower.match_index
+                        } else {
+                            follower.full_state_index
+                        };
                         reached_index >= leader_state.catch_up_index.max(*index)
-                            && self.now_ms < other.last_contact_ms + ELECTION_TIMEOUT_MS
+                            && self.now_ms < follower.last_contact_ms + ELECTION_TIMEOUT_MS
                             && (!is_witness
-                                || leader_state.full_replicas_reach(target, other.compaction_index))
+                                || leader_state
+                                    .full_replicas_reach(target, follower.compaction_index))
                     }
                     None => *member == self.me && (self.has_full_state || is_witness),
                 }
@@ -110,21 +115,21 @@ impl Raft {
     /// Updates the leader's follower list to the current membership, keeping the progress of
     /// existing followers.
     pub(super) fn sync_followers(&mut self) {
-        let last = self.log.last().0;
+        let last_index = self.log.last().0;
         let members = &self.log.members().1;
         let Role::Leader(leader_state) = &mut self.role else {
             return;
         };
-        let mut previous = std::mem::take(&mut leader_state.followers);
+        let mut previous_followers = std::mem::take(&mut leader_state.followers);
         for member in members.all() {
             let is_tracked = leader_state.progress_of(member).is_some();
             if member == self.me || is_tracked {
                 continue;
             }
-            let position = previous.iter().position(|other| other.member == member);
+            let position = previous_followers.iter().position(|follower| follower.member == member);
             leader_state.followers.push(match position {
-                Some(position) => previous.swap_remove(position),
-                None => FollowerProgress::new(member, last, self.now_ms),
+                Some(position) => previous_followers.swap_remove(position),
+                None => FollowerProgress::new(member, last_index, self.now_ms),
             });
         }
     }
@@ -140,20 +145,20 @@ impl Raft {
             return;
         }
         let members = self.log.members().1.clone();
-        let mut removed: Vec<Member> = old_membership
+        let mut removed_members: Vec<Member> = old_membership
             .all()
             .filter(|member| members.all().all(|other| other != *member))
             .collect();
-        removed.sort_unstable();
-        removed.dedup();
+        removed_members.sort_unstable();
+        removed_members.dedup();
         let as_of = self.last_known_committed();
-        for member in removed {
+        for member in removed_members {
             if member != self.me {
                 self.send(member, MessageBody::Removed { member, as_of }, actions);
                 continue;
             }
-            if let Some(next) = self.best_transfer_target() {
-                self.send(next, MessageBody::TimeoutNow, actions);
+            if let Some(successor) = self.best_transfer_target() {
+                self.send(successor, MessageBody::TimeoutNow, actions);
             }
             self.become_role(Role::Follower(FollowerState::default()), actions);
             self.removed_as_of = Some(as_of);
@@ -169,16 +174,17 @@ impl Raft {
         };
         let members = self.members();
         let followers = leader_state.followers.iter();
-        let is_eligible = |other: &&FollowerProgress| {
-            let may_serve = members.voters.contains(&other.member)
-                && !members.witnesses.contains(&other.member);
-            may_serve && !self.is_down(other.member)
+        let is_eligible = |follower: &&FollowerProgress| {
+            let may_serve = members.voters.contains(&follower.member)
+                && !members.witnesses.contains(&follower.member);
+            may_serve && !self.is_down(follower.member)
         };
-        // Prefer a voter with full state, since any other would have to transfer leadership again.
+        // Prefer a voter that has all items, since any other voter would have to transfer
+        // leadership again.
         followers
             .filter(is_eligible)
-            .max_by_key(|other| (other.full_state_index > 0, other.match_index))
-            .map(|other| other.member)
+            .max_by_key(|follower| (follower.full_state_index > 0, follower.match_index))
+            .map(|follower| follower.member)
     }
 
     /// Transfers leadership to the voter `to`, or by default to the most up-to-date one (thesis
@@ -215,14 +221,16 @@ impl Raft {
         let Role::Leader(leader_state) = &mut self.role else {
             return;
         };
-        let last = self.log.last().0;
+        let last_index = self.log.last().0;
         let mut followers = leader_state.followers.iter();
         let Some(transfer) =
             leader_state.transfer.as_mut().filter(|transfer| !transfer.timeout_now_sent)
         else {
             return;
         };
-        if followers.any(|other| other.member == transfer.member && other.match_index == last) {
+        if followers.any(|follower| {
+            follower.member == transfer.member && follower.match_index == last_index
+        }) {
             transfer.timeout_now_sent = true;
             let member = transfer.member;
             self.send(member, MessageBody::TimeoutNow, actions);
@@ -245,7 +253,7 @@ impl Raft {
     }
 }
 
-fn sorted<'m>(members: impl IntoIterator<Item = &'m Member>) -> BTreeSet<Member> {
+fn to_member_set<'m>(members: impl IntoIterator<Item = &'m Member>) -> BTreeSet<Member> {
     members.into_iter().copied().collect()
 }
 
@@ -257,7 +265,8 @@ fn next_membership(
     is_ready: impl Fn(&Member) -> bool,
 ) -> Option<Membership> {
     let is_witness = |member: &&Member| target.witnesses.contains(member);
-    // A witness that becomes a full replica has to catch up like a new member.
+    // Treat a witness (log-only voter) that becomes a full replica as a new member, which must
+    // catch up first.
     let is_promoted_witness =
         |member: &&Member| members.witnesses.contains(member) && !is_witness(member);
     let is_new = |member: &&Member| !members.voters.contains(member) || is_promoted_witness(member);
@@ -266,9 +275,12 @@ fn next_membership(
     let target_learners = target.learners.iter().filter(is_non_voter);
     let has_vote = |member: &&Member| members.voters.contains(member);
     let voting_witnesses = members.witnesses.iter().filter(has_vote);
-    let learners = sorted(new_voters.iter().copied().chain(target_learners));
-    let witnesses = sorted(voting_witnesses.chain(new_voters.iter().copied().filter(is_witness)));
-    if learners != sorted(&members.learners) || witnesses != sorted(&members.witnesses) {
+    let learners = to_member_set(new_voters.iter().copied().chain(target_learners));
+    let witnesses =
+        to_member_set(voting_witnesses.chain(new_voters.iter().copied().filter(is_witness)));
+    if learners != to_member_set(&members.learners)
+        || witnesses != to_member_set(&members.witnesses)
+    {
         return Some(Membership {
             voters: members.voters.clone(),
             outgoing_voters: Vec::new(),
@@ -290,6 +302,8 @@ fn next_membership(
         voters: target.voters.clone(),
         outgoing_voters: members.voters.clone(),
         learners: target.learners.clone(),
-        witnesses: sorted(target.witnesses.iter().chain(outgoing_witnesses)).into_iter().collect(),
+        witnesses: to_member_set(target.witnesses.iter().chain(outgoing_witnesses))
+            .into_iter()
+            .collect(),
     })
 }

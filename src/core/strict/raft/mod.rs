@@ -120,8 +120,8 @@ pub enum Action {
     Apply { entries: Vec<Arc<Entry>> },
     /// This member is the leader and has applied every committed entry, so it may serve requests.
     BecameLeader { term: Term },
-    /// This member has stepped down, or its known leader has changed. Its pending proposals may or
-    /// may not be committed.
+    /// Emitted when this member steps down or learns of a different leader. This member's pending
+    /// proposals may or may not be committed.
     BecameFollower { leader: Option<Member> },
     /// A ReadIndex round has completed (thesis §6.4): this member was the leader at some point
     /// after [`Raft::request_read_index`] returned `read_round`. All entries committed by then are
@@ -131,8 +131,9 @@ pub enum Action {
     /// A follower needs entries that are no longer in memory. Read up to [`MAX_FETCH_BYTES`] from
     /// this index, and call [`Raft::on_entries`].
     FetchEntries { from: Index },
-    /// This follower needs compacted entries. Its runtime must fetch a snapshot and call
-    /// [`Raft::install_snapshot`]. Repeated while the follower remains behind.
+    /// Emitted by the leader when `member` needs log entries that were compacted, and repeatedly
+    /// until `member` catches up. The follower's runtime must fetch a snapshot and call
+    /// [`Raft::install_snapshot`].
     NeedsSnapshot { member: Member },
 }
 
@@ -156,7 +157,7 @@ enum MessageBody {
         compaction_index: Index,
         /// The leader's latest ReadIndex round.
         read_round: u64,
-        /// No entries are in flight, so a follower that has caught up may quiesce.
+        /// True if the group is idle, so a follower that has caught up may stop its election timer.
         quiesce: bool,
     },
     /// Sent by a follower in response to `AppendEntries`.
@@ -167,8 +168,8 @@ enum MessageBody {
         /// entry.
         rejected_index: Option<Index>,
         read_round: u64,
-        /// True if the follower has all items and could lead. Without them a voter keeps its vote,
-        /// but a learner is not promoted.
+        /// True if the follower has all items of the group and could become leader. A voter without
+        /// all items still votes, but a learner without all items is not promoted.
         has_full_state: bool,
         /// The follower may have compacted the entries before this index.
         compaction_index: Index,
@@ -248,7 +249,8 @@ pub struct Raft {
     /// True if a request is waiting for a leader, so this member campaigns even if a majority seems
     /// down.
     needs_leader: bool,
-    /// The committed entry as of which this member was reported to be removed from the group.
+    /// The index and term of the committed entry named in the notice that this member was removed
+    /// from the group, if such a notice arrived.
     removed_as_of: Option<(Index, Term)>,
     /// True if the local replica has all items of the group.
     has_full_state: bool,
@@ -491,8 +493,8 @@ impl Raft {
         committed.max(self.removed_as_of.unwrap_or_default())
     }
 
-    /// Sets whether the local replica has all items of the group. Without them, a member must not
-    /// serve and is not promoted to voter.
+    /// Sets whether the local replica has all items of the group. A member that lacks items must
+    /// not serve requests and is not promoted to voter.
     pub fn set_has_full_state(
         &mut self,
         now_ms: u64,
@@ -630,9 +632,9 @@ impl Raft {
     /// Sends the held messages whose disk writes have completed.
     fn release_held_messages(&mut self, actions: &mut Vec<Action>) {
         let last_persisted = self.writes.last_persisted;
-        let ready =
+        let is_releasable =
             |(required_write, _, _): &mut (u64, Member, Message)| *required_write <= last_persisted;
-        for (_, to, message) in self.writes.held_messages.extract_if(.., ready) {
+        for (_, to, message) in self.writes.held_messages.extract_if(.., is_releasable) {
             actions.push(Action::Send { to, message });
         }
     }

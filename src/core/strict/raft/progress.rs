@@ -28,14 +28,14 @@ pub struct FollowerProgress {
     last_sent: (Index, Term),
     /// True while the leader searches for the point where the logs diverge, sending one message at
     /// a time.
-    probing: bool,
+    is_probing: bool,
     /// The `prev_log` index of the last message that carried entries.
     last_prev_index: Index,
     /// The last index and byte size of each unacknowledged message.
     in_flight: VecDeque<(Index, usize)>,
     in_flight_bytes: usize,
-    /// The highest match index at which the follower reported having full state. An index rather
-    /// than a flag, because responses can be reordered.
+    /// The highest match index at which the follower reported having all items of the group. An
+    /// index rather than a flag, because responses can be reordered.
     pub full_state_index: Index,
     /// The follower may have compacted the entries before this index.
     pub compaction_index: Index,
@@ -49,7 +49,8 @@ pub struct FollowerProgress {
     /// The compacted index that the follower needs, and when the leader requested a snapshot for
     /// it.
     pub snapshot_request: Option<(Index, u64)>,
-    /// Since when every response of the follower has rejected entries that it acknowledged earlier.
+    /// The time since which the follower has kept rejecting entries that it acknowledged earlier,
+    /// or `None` if its last response did not.
     pub regressed_since_ms: Option<u64>,
 }
 
@@ -61,7 +62,7 @@ impl FollowerProgress {
             match_index: 0,
             next_index: last + 1,
             last_sent: (0, 0),
-            probing: true,
+            is_probing: true,
             last_prev_index: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
@@ -78,7 +79,7 @@ impl FollowerProgress {
 
     /// Returns true if flow control allows sending more entries.
     pub fn can_send(&self) -> bool {
-        if self.probing {
+        if self.is_probing {
             return self.in_flight.is_empty();
         }
         self.in_flight.len() < MAX_IN_FLIGHT_MESSAGES && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES
@@ -86,7 +87,7 @@ impl FollowerProgress {
 
     /// Returns the index and term of the entry before `next_index`, or `None` if that entry is not
     /// in memory.
-    pub fn prev_index(&self, log: &log::RaftLog) -> Option<(Index, Term)> {
+    pub fn prev_log(&self, log: &log::RaftLog) -> Option<(Index, Term)> {
         let prev_index = self.next_index - 1;
         if prev_index == 0 || self.last_sent.0 == prev_index {
             return Some((prev_index, if prev_index == 0 { 0 } else { self.last_sent.1 }));
@@ -116,7 +117,7 @@ impl FollowerProgress {
         self.next_index = self.next_index.max(self.match_index + 1);
         while let Some((_, bytes)) = self.in_flight.pop_front_if(|(last, _)| *last <= match_index) {
             self.in_flight_bytes -= bytes;
-            self.probing = false;
+            self.is_probing = false;
         }
     }
 
@@ -153,18 +154,17 @@ impl FollowerProgress {
     ) {
         let is_current =
             rejected_index == self.last_prev_index || rejected_index == self.next_index - 1;
-        if rejected_index <= self.match_index || self.probing && !is_current {
-            // The rejection is a stale response to an earlier message.
+        if rejected_index <= self.match_index || self.is_probing && !is_current {
+            // Ignore a stale rejection, which responds to an earlier message.
             return;
         }
-        // A restarted follower does not know its commit index and may report too little. If it was
-        // a member when the log was compacted, it has the entry at the compaction index, so probe
-        // there first.
+        // Probe at the compaction index first: a restarted follower may report too low a match
+        // index, but has that entry if it was a member when the log was compacted.
         let skips_compacted = match_index < compaction_index && compaction_index < rejected_index;
         let probe_index = if skips_compacted { compaction_index } else { match_index };
         self.next_index = probe_index.max(self.match_index) + 1;
         self.last_sent = (0, 0);
-        self.probing = true;
+        self.is_probing = true;
         self.in_flight.clear();
         self.in_flight_bytes = 0;
     }

@@ -6,8 +6,9 @@ use std::ops::Range;
 
 use kinfold_causality::planted_bugs::{self, PlantedBug};
 
-/// Returns these seeds, unless the environment selects others. `KINFOLD_RUNS=1000` sets their number,
-/// `KINFOLD_SEED=27` selects one, and both together select that many from that seed on.
+/// Returns the random seeds to test: `default`, unless the environment overrides it. For example,
+/// `KINFOLD_RUNS=1000` runs 1,000 seeds and `KINFOLD_SEED=27` runs only seed 27. With both set, the
+/// runs start at that seed.
 pub fn seeds(default: Range<u64>) -> Range<u64> {
     let env_number = |name| std::env::var(name).ok()?.parse().ok();
     match (env_number("KINFOLD_SEED"), env_number("KINFOLD_RUNS")) {
@@ -37,8 +38,8 @@ macro_rules! seeded_tests {
 }
 pub(crate) use seeded_tests;
 
-/// Asserts that a planted bug is found: one of the seeds fails with it and passes without it. `run`
-/// returns the failure of a seed, if any.
+/// Asserts that a planted bug is detected: some seed fails with the bug enabled and passes with the
+/// bug disabled. `run` returns the failure of a seed, if any.
 pub fn assert_bug_detected(
     bug: PlantedBug,
     mut seeds: Range<u64>,

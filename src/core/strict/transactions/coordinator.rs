@@ -29,8 +29,8 @@ use two_phase_commit::timeout_response;
 /// The interval of coordinator heartbeats to the transaction record's leader, in milliseconds.
 /// After one second without a heartbeat, blocked writers may abort the transaction.
 const HEARTBEAT_INTERVAL_MS: u64 = 300;
-/// How long after the deadline the coordinator reports a timeout, in milliseconds. Its own requests
-/// time out at the deadline and give more specific errors.
+/// How long after the client's deadline the coordinator reports a timeout, in milliseconds. The
+/// delay lets the coordinator's own requests time out first, with more specific errors.
 const TIMEOUT_GRACE_MS: u64 = 20;
 
 /// The clocks and the random number generator that a coordinator gets with each event.
@@ -208,7 +208,7 @@ impl Coordinator {
             partition: self.txn.record_partition,
             key: self.parts[0].key.clone(),
             kind: RequestKind::Transact(Box::new(Transaction { parts })),
-            attempt: self.attempt(self.txn.request_id),
+            attempt: self.request_attempt(self.txn.request_id),
         };
         let step_id =
             StepId { attempt_number: self.attempt_number, step_kind: StepKind::SingleGroup };
@@ -356,7 +356,8 @@ impl Coordinator {
 
     fn respond(&mut self, response: Response, actions: &mut Vec<CoordinatorAction>) {
         if !std::mem::replace(&mut self.has_responded, true) {
-            // The response may come from a transaction record, whose contents a peer supplied.
+            // Check that the response fits this transaction: the response may come from a
+            // transaction record that a peer supplied.
             let response = if response.matches_transaction(self.parts.len()) {
                 response
             } else {
@@ -376,7 +377,7 @@ impl Coordinator {
         self.deadline_ms.saturating_sub(env.now_ms)
     }
 
-    fn attempt(&self, request_id: StrictRequestId) -> RequestAttempt {
+    fn request_attempt(&self, request_id: StrictRequestId) -> RequestAttempt {
         RequestAttempt {
             request_id,
             digest: self.txn.digest,
@@ -397,7 +398,7 @@ impl Coordinator {
             partition,
             key,
             kind: RequestKind::TransactionStep(Box::new(step)),
-            attempt: self.attempt(request_id),
+            attempt: self.request_attempt(request_id),
         };
         let step_id = StepId { attempt_number: self.attempt_number, step_kind };
         actions.push(CoordinatorAction::SendRequest {
@@ -429,9 +430,15 @@ impl Coordinator {
     /// Starts one round of reads of all items of a read-only transaction.
     fn read_all(&self, env: &CoordinatorEnv<'_>, actions: &mut Vec<CoordinatorAction>) {
         for (position, part) in self.parts.iter().enumerate() {
-            let item = (part.partition, part.key.clone());
+            let item_location = (part.partition, part.key.clone());
             let step = (TransactionStep::Read, StrictRequestId([0; 16]));
-            self.send_step(StepKind::Read(position), item, step, self.remaining_ms(env), actions);
+            self.send_step(
+                StepKind::Read(position),
+                item_location,
+                step,
+                self.remaining_ms(env),
+                actions,
+            );
         }
     }
 

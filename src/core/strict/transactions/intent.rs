@@ -89,8 +89,8 @@ pub fn ignore_intent(row: Option<Item>) -> Option<Item> {
     }
 }
 
-/// Raises all versions in a row to at least `min_version`, after a forced reconfiguration of its
-/// group.
+/// Raises all item versions in a row, including those inside a write intent, to at least
+/// `min_version`. Used after a forced reconfiguration of the Raft group.
 pub fn raise_versions(row: &mut Item, min_version: Version) {
     if let Some(mut intent) = WriteIntent::from_row(row) {
         let after = match &mut intent.after {

@@ -102,17 +102,20 @@ impl TransactionAttempt {
 
     /// Returns the next attempt of the same transaction.
     pub fn next(self) -> Self {
-        TransactionAttempt { request_id: self.offset(REQUEST_IDS_PER_ATTEMPT), ..self }
+        TransactionAttempt {
+            request_id: self.request_id_at_offset(REQUEST_IDS_PER_ATTEMPT),
+            ..self
+        }
     }
 
     /// Returns the request id for the write intent on the item at this position in the transaction.
     pub fn intent_request_id(&self, position: usize) -> StrictRequestId {
-        self.offset(1 + position as u128)
+        self.request_id_at_offset(1 + position as u128)
     }
 
-    fn offset(&self, offset: u128) -> StrictRequestId {
-        let first = u128::from_be_bytes(self.request_id.0);
-        StrictRequestId(first.wrapping_add(offset).to_be_bytes())
+    fn request_id_at_offset(&self, offset: u128) -> StrictRequestId {
+        let base_id = u128::from_be_bytes(self.request_id.0);
+        StrictRequestId(base_id.wrapping_add(offset).to_be_bytes())
     }
 
     /// Returns the key of the transaction record.
@@ -154,13 +157,13 @@ pub enum StatusRequester {
     Reader,
     /// The transaction's coordinator. Its query doubles as a heartbeat.
     Coordinator,
-    /// A leader that needs an intent removed. Its query aborts the transaction if the coordinator
-    /// has sent no heartbeat for a second.
+    /// A leader whose write is blocked by one of the transaction's write intents. The query aborts
+    /// the transaction if the coordinator has sent no heartbeat for a second.
     BlockedWriter,
 }
 
 impl TransactionStep {
-    /// Returns true if the step is read-only.
+    /// Returns true if this transaction protocol request is read-only.
     pub fn is_read(&self) -> bool {
         match self {
             TransactionStep::Read => true,
@@ -171,7 +174,8 @@ impl TransactionStep {
         }
     }
 
-    /// Returns the size of the step's payload, in bytes.
+    /// Returns the size of the value or operation that this transaction protocol request carries,
+    /// in bytes.
     pub fn value_bytes(&self) -> usize {
         match self {
             TransactionStep::WriteIntent { kind, .. } => match kind {

@@ -29,23 +29,23 @@ const RECOVERY_DELAY_US: u64 = 5_000_000;
 pub fn evaluate(
     request: &Request,
     step: &TransactionStep,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Evaluation {
     match step {
         TransactionStep::WriteIntent { txn, kind, waits_on_conflict } => {
-            write_intent(request, (txn, kind, *waits_on_conflict), current)
+            write_intent(request, (txn, kind, *waits_on_conflict), context)
         }
         TransactionStep::ResolveIntent { txn, committed } => {
-            resolve_intent(request, txn, *committed, current)
+            resolve_intent(request, txn, *committed, context)
         }
         TransactionStep::QueryStatus { txn, requester } => {
-            query_status(request, txn, *requester, current)
+            query_status(request, txn, *requester, context)
         }
-        TransactionStep::Decide { decision, .. } => decide(request, decision, current),
-        TransactionStep::MarkResolved { .. } => mark_resolved(request, current),
+        TransactionStep::Decide { decision, .. } => decide(request, decision, context),
+        TransactionStep::MarkResolved { .. } => mark_resolved(request, context),
         TransactionStep::Read => Evaluation::Respond(Response::VersionedRead {
-            item: current.item.cloned(),
-            group_version: current.next_version,
+            item: context.item.cloned(),
+            group_version: context.next_version,
         }),
     }
 }
@@ -53,14 +53,14 @@ pub fn evaluate(
 fn write_intent(
     request: &Request,
     (txn, kind, waits_on_conflict): (&TransactionAttempt, &RequestKind, bool),
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Evaluation {
-    if let Some(response) = deduplicate(&request.attempt, current)
+    if let Some(response) = deduplicate(&request.attempt, context)
         && !is_planted(PlantedBug::IntentWrittenTwice)
     {
         return Evaluation::Respond(response);
     }
-    if let Some(intent) = current.item.and_then(WriteIntent::from_row) {
+    if let Some(intent) = context.item.and_then(WriteIntent::from_row) {
         return if waits_on_conflict {
             Evaluation::BlockedByIntent(Box::new(intent))
         } else {
@@ -75,11 +75,11 @@ fn write_intent(
         kind: kind.clone(),
         attempt: RequestAttempt { is_first: true, ..request.attempt },
     };
-    let without_dedup = EvaluationContext { dedup_record: None, ..current.clone() };
+    let without_dedup = EvaluationContext { dedup_record: None, ..context.clone() };
     let (dedup_record, after, returned_item) =
         match evaluate::evaluate(&single_request, &without_dedup) {
             Evaluation::Propose { write, returned_item } => {
-                let after = match write.resulting_item(current.next_version) {
+                let after = match write.resulting_item(context.next_version) {
                     Some(Some(item)) => IntentEffect::Put(item),
                     Some(None) => IntentEffect::Delete,
                     None => IntentEffect::Keep,
@@ -91,17 +91,17 @@ fn write_intent(
                     && !is_planted(PlantedBug::ConditionCheckWithoutIntent) =>
             {
                 let dedup_record =
-                    evaluate::new_dedup_record(&request.attempt, outcome, current.now_us);
+                    evaluate::new_dedup_record(&request.attempt, outcome, context.now_us);
                 (dedup_record, IntentEffect::Keep, returned_item)
             }
             other => return other,
         };
-    let intent = WriteIntent { txn: *txn, before: current.item.cloned(), after };
+    let intent = WriteIntent { txn: *txn, before: context.item.cloned(), after };
     Evaluation::Propose {
         write: Write {
             key: request.key.clone(),
-            change: intent.to_change(Some(current.now_us)),
-            written_at_us: current.now_us,
+            change: intent.to_change(Some(context.now_us)),
+            written_at_us: context.now_us,
             dedup_record,
         },
         returned_item,
@@ -112,19 +112,19 @@ fn resolve_intent(
     request: &Request,
     txn: &TransactionAttempt,
     committed: bool,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Evaluation {
     let belongs_to_txn = |intent: &WriteIntent| {
         let is_same = (intent.txn.request_id, intent.txn.digest) == (txn.request_id, txn.digest);
         is_same || is_planted(PlantedBug::ForeignIntentResolved)
     };
-    match current.item.and_then(WriteIntent::from_row).filter(belongs_to_txn) {
-        Some(intent) => propose_change(request, intent.resolve(committed), current),
+    match context.item.and_then(WriteIntent::from_row).filter(belongs_to_txn) {
+        Some(intent) => propose_change(request, intent.resolve(committed), context),
         None => no_op_response(),
     }
 }
 
-/// Returns success for a step that has nothing to change.
+/// Returns a success response for a transaction protocol request that has nothing to change.
 fn no_op_response() -> Evaluation {
     Evaluation::Respond(Response::Written {
         outcome: WriteOutcome::Done { version: Version(0) },
@@ -135,18 +135,18 @@ fn no_op_response() -> Evaluation {
 fn propose_change(
     request: &Request,
     change: Change,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Evaluation {
-    let outcome = WriteOutcome::Done { version: current.next_version };
+    let outcome = WriteOutcome::Done { version: context.next_version };
     Evaluation::Propose {
         write: Write {
             key: request.key.clone(),
             change,
-            written_at_us: current.now_us,
+            written_at_us: context.now_us,
             dedup_record: DedupRecord {
                 request_id: request.attempt.request_id,
                 digest: request.attempt.digest,
-                sent_us: current.now_us,
+                sent_us: context.now_us,
                 outcome,
             },
         },
@@ -159,7 +159,7 @@ pub fn decode_record(row: Option<&Item>) -> Option<TransactionRecord> {
     row.and_then(|row| postcard::from_bytes(&row.value).ok())
 }
 
-fn record_change(decision: &TransactionRecord, now_us: u64) -> Change {
+fn put_transaction_record(decision: &TransactionRecord, now_us: u64) -> Change {
     let bytes = postcard::to_stdvec(decision).expect("a decision encodes into memory");
     let ttl_us =
         if decision.unresolved_items.is_empty() { RECORD_RETENTION_US } else { RECOVERY_DELAY_US };
@@ -175,25 +175,25 @@ fn query_status(
     request: &Request,
     txn: &TransactionAttempt,
     requester: StatusRequester,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Evaluation {
     let status_response = |decision| Evaluation::Respond(Response::TransactionStatus(decision));
-    match decode_record(current.item) {
+    match decode_record(context.item) {
         Some(decision) if requester == StatusRequester::Coordinator => {
             status_response(Some(Box::new(decision)))
         }
         Some(decision) => status_response(Some(Box::new(decision.status_only()))),
         None if requester != StatusRequester::BlockedWriter => status_response(None),
-        // The transaction is too old to commit now, and a commit record would have outlived its
-        // intents, so it is aborted.
-        None if txn.started_us < current.dedup_horizon_us => {
+        // Report the transaction as aborted: it is too old to commit now, and if it had committed,
+        // its record would exist as long as any of its write intents.
+        None if txn.started_us < context.dedup_horizon_us => {
             status_response(Some(Box::new(TransactionRecord::aborted(txn))))
         }
-        None if !current.coordinator_timed_out => status_response(None),
+        None if !context.coordinator_timed_out => status_response(None),
         None => propose_change(
             request,
-            record_change(&TransactionRecord::aborted(txn), current.now_us),
-            current,
+            put_transaction_record(&TransactionRecord::aborted(txn), context.now_us),
+            context,
         ),
     }
 }
@@ -201,25 +201,25 @@ fn query_status(
 fn decide(
     request: &Request,
     decision: &TransactionRecord,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Evaluation {
-    if let Some(earlier) = decode_record(current.item) {
-        return Evaluation::Respond(Response::TransactionStatus(Some(Box::new(earlier))));
+    if let Some(existing_decision) = decode_record(context.item) {
+        return Evaluation::Respond(Response::TransactionStatus(Some(Box::new(existing_decision))));
     }
-    match deduplicate(&request.attempt, current) {
+    match deduplicate(&request.attempt, context) {
         Some(response) if !is_planted(PlantedBug::PausedCoordinatorCommits) => {
             Evaluation::Respond(response)
         }
-        _ => propose_change(request, record_change(decision, current.now_us), current),
+        _ => propose_change(request, put_transaction_record(decision, context.now_us), context),
     }
 }
 
-fn mark_resolved(request: &Request, current: &EvaluationContext<'_>) -> Evaluation {
-    match decode_record(current.item).filter(|decision| !decision.unresolved_items.is_empty()) {
+fn mark_resolved(request: &Request, context: &EvaluationContext<'_>) -> Evaluation {
+    match decode_record(context.item).filter(|decision| !decision.unresolved_items.is_empty()) {
         None => no_op_response(),
         Some(mut decision) => {
             decision.unresolved_items.clear();
-            propose_change(request, record_change(&decision, current.now_us), current)
+            propose_change(request, put_transaction_record(&decision, context.now_us), context)
         }
     }
 }
@@ -228,19 +228,20 @@ fn mark_resolved(request: &Request, current: &EvaluationContext<'_>) -> Evaluati
 /// item may be deleted now.
 pub fn expiry_prerequisite(
     request: &Request,
-    current: &EvaluationContext<'_>,
+    context: &EvaluationContext<'_>,
 ) -> Option<Evaluation> {
     if request.key.table() != TRANSACTION_RECORD_TABLE
         || is_planted(PlantedBug::TransactionRecordExpiresEarly)
     {
         return None;
     }
-    let decision = decode_record(current.item)?;
+    let decision = decode_record(context.item)?;
     if !decision.unresolved_items.is_empty() {
         return Some(Evaluation::UnresolvedIntents(Box::new(decision)));
     }
-    // Retries of the transaction must be rejected as too old before its record is deleted.
-    let can_be_retried = decision.started_us >= current.dedup_horizon_us;
+    // Before deleting the transaction record, advance the deduplication horizon so that retries of
+    // the transaction are rejected as too old.
+    let can_be_retried = decision.started_us >= context.dedup_horizon_us;
     let until_us = decision.started_us.checked_add(1)?;
     can_be_retried.then_some(Evaluation::NeedsDedupExpiry { until_us })
 }
@@ -267,7 +268,7 @@ pub fn visible_item(intent: WriteIntent, decision: Option<&TransactionRecord>) -
 pub fn commit_status(txn: &TransactionAttempt, response: &Response) -> Option<bool> {
     match response {
         Response::TransactionStatus(Some(decision)) => Some(decision.commits(txn)),
-        // The status query has just aborted the transaction.
+        // A write response means that the status query itself has just aborted the transaction.
         Response::Written { .. } => Some(false),
         Response::TransactionStatus(None) if is_planted(PlantedBug::PendingIntentDropped) => {
             Some(false)

@@ -24,8 +24,8 @@ pub type DroppedLinesFormatter = fn(u64) -> String;
 /// A bounded queue of log lines, drained by a thread that runs until the process exits.
 pub struct LogQueue {
     state: Mutex<QueueState>,
-    changed: Condvar,
-    dropped: AtomicU64,
+    state_changed: Condvar,
+    dropped_lines: AtomicU64,
 }
 
 #[derive(Default)]
@@ -33,8 +33,8 @@ struct QueueState {
     bytes: Vec<u8>,
     /// The number of queued lines.
     lines: u64,
-    /// The number of later lines dropped because the queue was full.
-    overflowed: u64,
+    /// The number of lines dropped on a full queue since the writer thread last took a batch.
+    overflowed_lines: u64,
     /// Whether the writer thread is still writing a dequeued batch.
     is_writing: bool,
 }
@@ -45,16 +45,16 @@ impl LogQueue {
         sink: impl Write + Send + 'static,
         format_dropped: DroppedLinesFormatter,
     ) -> std::io::Result<Arc<Self>> {
-        let lines = Arc::new(LogQueue {
+        let queue = Arc::new(LogQueue {
             state: Mutex::default(),
-            changed: Condvar::new(),
-            dropped: AtomicU64::new(0),
+            state_changed: Condvar::new(),
+            dropped_lines: AtomicU64::new(0),
         });
-        let writer_queue = lines.clone();
+        let writer_queue = queue.clone();
         thread::Builder::new()
             .name("log".to_owned())
             .spawn(move || writer_queue.run_writer(sink, format_dropped))?;
-        Ok(lines)
+        Ok(queue)
     }
 
     fn state(&self) -> MutexGuard<'_, QueueState> {
@@ -65,9 +65,9 @@ impl LogQueue {
     pub fn push(&self, line: &[u8]) {
         let mut state = self.state();
         if state.bytes.len() + line.len() > MAX_QUEUED_BYTES {
-            state.overflowed += 1;
+            state.overflowed_lines += 1;
             drop(state);
-            self.dropped.fetch_add(1, Ordering::Relaxed);
+            self.dropped_lines.fetch_add(1, Ordering::Relaxed);
             return;
         }
         let is_first = state.lines == 0;
@@ -75,13 +75,13 @@ impl LogQueue {
         state.lines += 1;
         drop(state);
         if is_first {
-            self.changed.notify_all();
+            self.state_changed.notify_all();
         }
     }
 
     /// Returns the total number of dropped lines.
-    pub fn dropped(&self) -> u64 {
-        self.dropped.load(Ordering::Relaxed)
+    pub fn dropped_lines(&self) -> u64 {
+        self.dropped_lines.load(Ordering::Relaxed)
     }
 
     /// Waits until all queued lines are written or `timeout` elapses.
@@ -94,41 +94,41 @@ impl LogQueue {
             if remaining.is_zero() {
                 return;
             }
-            let waited = self.changed.wait_timeout(state, remaining);
+            let waited = self.state_changed.wait_timeout(state, remaining);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
     /// Runs the writer thread's loop, which drains the queue into `sink`.
     fn run_writer(&self, mut sink: impl Write, format_dropped: DroppedLinesFormatter) {
-        // Report each gap where it occurred: lines whose write failed (`unwritten`) before the next
-        // batch, and lines lost to overflow after the current batch.
-        let (mut unwritten, mut unreported_overflow) = (0, 0);
-        let report_dropped = |sink: &mut dyn Write, missing: u64| {
-            missing > 0 && sink.write_all(format_dropped(missing).as_bytes()).is_ok()
+        // Count lost lines separately, to report each gap at its position in the log: failed writes
+        // before the next batch, and queue overflow after the current batch.
+        let (mut unwritten_lines, mut unreported_overflow) = (0, 0);
+        let report_dropped = |sink: &mut dyn Write, missing_lines: u64| {
+            missing_lines > 0 && sink.write_all(format_dropped(missing_lines).as_bytes()).is_ok()
         };
         loop {
             let mut state = self.state();
             state.is_writing = false;
-            self.changed.notify_all();
+            self.state_changed.notify_all();
             while state.lines == 0 {
-                let waited = self.changed.wait(state);
-                state = waited.unwrap_or_else(PoisonError::into_inner);
+                let wait_result = self.state_changed.wait(state);
+                state = wait_result.unwrap_or_else(PoisonError::into_inner);
             }
             state.is_writing = true;
             let bytes = std::mem::take(&mut state.bytes);
             let lines = std::mem::take(&mut state.lines);
-            let overflowed = std::mem::take(&mut state.overflowed);
+            let overflowed_lines = std::mem::take(&mut state.overflowed_lines);
             drop(state);
-            if report_dropped(&mut sink, unwritten) {
-                unwritten = 0;
+            if report_dropped(&mut sink, unwritten_lines) {
+                unwritten_lines = 0;
             }
-            let written = sink.write_all(&bytes).and_then(|()| sink.flush());
-            if written.is_err() {
-                self.dropped.fetch_add(lines, Ordering::Relaxed);
-                unwritten += lines;
+            let write_result = sink.write_all(&bytes).and_then(|()| sink.flush());
+            if write_result.is_err() {
+                self.dropped_lines.fetch_add(lines, Ordering::Relaxed);
+                unwritten_lines += lines;
             }
-            unreported_overflow += overflowed;
+            unreported_overflow += overflowed_lines;
             if report_dropped(&mut sink, unreported_overflow) {
                 unreported_overflow = 0;
             }
@@ -163,7 +163,7 @@ mod tests {
                     Ok(bytes.len())
                 }
                 Ok(Err(error)) => Err(error),
-                // The test is over.
+                // Discard the write: the test has ended and closed the channel.
                 Err(_) => Ok(bytes.len()),
             }
         }
@@ -176,9 +176,9 @@ mod tests {
     fn start_gated_queue() -> (Arc<LogQueue>, Sender<io::Result<()>>, Receiver<Vec<u8>>) {
         let (output_tx, output_rx) = channel();
         let (permit_tx, permit_rx) = channel();
-        let lines =
+        let queue =
             LogQueue::start(GatedSink { output_tx, permit_rx }, format_dropped).expect("a thread");
-        (lines, permit_tx, output_rx)
+        (queue, permit_tx, output_rx)
     }
 
     #[test]
@@ -191,10 +191,11 @@ mod tests {
         for _ in 0..count {
             queue.push(&line);
         }
-        let dropped = queue.dropped();
-        assert!(dropped > 0 && (dropped as usize) < count, "{dropped}");
+        let dropped_lines = queue.dropped_lines();
+        assert!(dropped_lines > 0 && (dropped_lines as usize) < count, "{dropped_lines}");
         queue.flush(Duration::from_millis(1));
-        // The queued lines arrive in one or two writes.
+        // Permit enough writes for the queued lines (one or two batches) and the dropped-lines
+        // notice.
         for _ in 0..4 {
             permit_tx.send(Ok(())).expect("it listens");
         }
@@ -203,10 +204,13 @@ mod tests {
             text.extend(output_rx.recv_timeout(TEST_TIMEOUT).expect("taken"));
         }
         assert!(text.starts_with(b"first\nxxx"));
-        let end = format!("xxx{dropped} missing\n");
-        assert!(text.ends_with(end.as_bytes()), "the gap is where the lines are missing");
+        let expected_suffix = format!("xxx{dropped_lines} missing\n");
+        assert!(
+            text.ends_with(expected_suffix.as_bytes()),
+            "the gap is where the lines are missing"
+        );
         queue.flush(TEST_TIMEOUT);
-        assert_eq!(queue.dropped(), dropped, "queued lines were not dropped");
+        assert_eq!(queue.dropped_lines(), dropped_lines, "queued lines were not dropped");
     }
 
     #[test]
@@ -215,7 +219,7 @@ mod tests {
         permit_tx.send(Err(io::ErrorKind::BrokenPipe.into())).expect("it listens");
         queue.push(b"lost line\n");
         queue.flush(TEST_TIMEOUT);
-        assert_eq!(queue.dropped(), 1);
+        assert_eq!(queue.dropped_lines(), 1);
         // The sink accepts writes again.
         for _ in 0..2 {
             permit_tx.send(Ok(())).expect("it listens");

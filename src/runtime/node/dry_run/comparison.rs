@@ -19,8 +19,8 @@ use kinfold_reconcile::dry_run::DryRunSandbox;
 
 /// Default number of examples kept per outcome, small enough for a person to read.
 pub const DEFAULT_EXAMPLE_COUNT: usize = 10;
-/// Maximum number of examples per outcome that a client may request. Those beyond
-/// [`DEFAULT_EXAMPLE_COUNT`] omit siblings, so each takes at most about 10 KiB.
+/// Maximum number of examples per outcome that a client may request. Examples after the first
+/// [`DEFAULT_EXAMPLE_COUNT`] omit their siblings, so each takes at most about 10 KiB.
 pub const MAX_REQUESTED_EXAMPLES: usize = 1_000;
 /// Maximum number of items for which the candidate's printed output is kept, at a few KiB each.
 pub const MAX_LOGGED_ITEMS: usize = 100;
@@ -149,7 +149,8 @@ pub struct DryRunExample {
     pub candidate: ReadResultPreview,
 }
 
-/// The number of failures with one reason, and their highest fuel consumption.
+/// The number of module calls that failed for the same reason, and the most WebAssembly fuel that
+/// one of those calls consumed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FailureStats {
     pub count: u64,
@@ -174,11 +175,11 @@ pub struct Percentiles {
 impl Percentiles {
     fn from_samples(mut samples: Vec<u64>) -> Self {
         samples.sort_unstable();
-        let Some(last) = samples.len().checked_sub(1) else {
+        let Some(last_index) = samples.len().checked_sub(1) else {
             return Percentiles::default();
         };
-        let percentile = |percent: usize| samples[(last * percent).div_ceil(100)];
-        Percentiles { p50: percentile(50), p99: percentile(99), max: samples[last] }
+        let percentile = |percent: usize| samples[(last_index * percent).div_ceil(100)];
+        Percentiles { p50: percentile(50), p99: percentile(99), max: samples[last_index] }
     }
 }
 
@@ -208,14 +209,14 @@ impl ModuleCostSamples {
 #[derive(Clone, Debug, Default)]
 pub struct DryRunResults {
     /// Number of tested items that have several siblings.
-    pub sibling_sets: u64,
-    pub single_states: u64,
+    pub conflicting_items: u64,
+    pub single_sibling_items: u64,
     /// Number of tested items that consist only of tombstones, for which no module runs.
     pub deleted: u64,
     pub same: u64,
     pub different: u64,
-    /// Number of items in `different` that the candidate merges and that clients currently get as
-    /// siblings.
+    /// Number of items that clients currently read as unmerged siblings but that the candidate
+    /// module merges. These items are also counted in `different`.
     pub newly_merged: u64,
     pub failed: u64,
     pub unresolved: u64,
@@ -236,10 +237,10 @@ pub struct DryRunResults {
 /// Runs a table's current module and a candidate module on the same items.
 pub(super) struct ModuleComparator {
     pub sandbox: DryRunSandbox,
-    pub current: Arc<Table>,
-    pub candidate: Arc<Table>,
-    /// Whether to test values without a conflict too. A module first sees such a value when a
-    /// conflict occurs, and may then fail where the current module would succeed.
+    pub current_table: Arc<Table>,
+    pub candidate_table: Arc<Table>,
+    /// Whether to run the merge function on conflict-free values too. This finds values that the
+    /// candidate module would fail on once a conflict occurs.
     pub test_single_values: bool,
     /// Maximum number of examples kept per outcome.
     pub max_examples: usize,
@@ -301,18 +302,18 @@ impl ModuleComparator {
     ) -> MeasuredRead {
         let request = ModuleRequest {
             digest,
-            table: self.current.name.clone(),
+            table: self.current_table.name.clone(),
             key: key.clone(),
             siblings: siblings.to_vec(),
             operation: None,
             validate_only: false,
             render: true,
-            max_output_bytes: self.candidate.definition.max_value_bytes,
+            max_output_bytes: self.candidate_table.definition.max_value_bytes,
             other_versions: Arc::default(),
             is_substitute: false,
         };
         let (reply, cost) = self.sandbox.force_merge(&request);
-        let merged = match reply {
+        let merge_result = match reply {
             ModuleResponse::Done { value: None, .. } => {
                 ReadResult::Failed("folds this state alone into a deletion".to_owned())
             }
@@ -321,7 +322,7 @@ impl ModuleComparator {
             }
             reply => to_read_result(siblings, reply),
         };
-        (merged, Some(cost))
+        (merge_result, Some(cost))
     }
 
     /// Returns the failure and fuel used if the candidate cannot merge a single sibling. Returns
@@ -332,18 +333,19 @@ impl ModuleComparator {
         siblings: &[ModuleSibling],
         results: &mut DryRunResults,
     ) -> Option<(ReadResult, u64)> {
-        let candidate = self.candidate.module.as_ref()?.digest;
-        if !self.candidate.is_data_type() {
-            // A plain value that the current module also rejects is not a regression.
-            let current = self.current.module.as_ref()?.digest;
+        let candidate_digest = self.candidate_table.module.as_ref()?.digest;
+        if !self.candidate_table.is_data_type() {
+            // Test a plain value only if the current module accepts it. Otherwise a failure of the
+            // candidate is not a regression.
+            let current_digest = self.current_table.module.as_ref()?.digest;
             let would_regress = self.test_single_values
-                && self.merge_single_sibling(current, key, siblings).0.is_merged();
+                && self.merge_single_sibling(current_digest, key, siblings).0.is_merged();
             would_regress.then_some(())?;
         }
-        let (merged, cost) = self.merge_single_sibling(candidate, key, siblings);
+        let (merge_result, cost) = self.merge_single_sibling(candidate_digest, key, siblings);
         let cost = cost.unwrap_or_default();
         results.candidate_costs.add(cost);
-        (!merged.is_merged()).then_some((merged, cost.fuel))
+        (!merge_result.is_merged()).then_some((merge_result, cost.fuel))
     }
 
     /// Runs both modules on one item and records the outcome. Blocks.
@@ -354,29 +356,29 @@ impl ModuleComparator {
         replica: NodeId,
         results: &mut DryRunResults,
     ) {
-        let is_single = set.len() == 1;
-        if is_single {
-            results.single_states += 1
+        let has_single_sibling = set.len() == 1;
+        if has_single_sibling {
+            results.single_sibling_items += 1
         } else {
-            results.sibling_sets += 1
+            results.conflicting_items += 1
         }
         if set.is_absent() {
             results.deleted += 1;
             results.same += 1;
             return;
         }
-        let (current, cost) = self.simulate_read(&self.current, key, set);
+        let (current, cost) = self.simulate_read(&self.current_table, key, set);
         cost.into_iter().for_each(|cost| results.current_costs.add(cost));
         if matches!(current, ReadResult::Failed(_) | ReadResult::Unresolved) {
             results.current_failed += 1;
         }
         drop(self.sandbox.take_output());
-        let (mut candidate, cost) = self.simulate_read(&self.candidate, key, set);
+        let (mut candidate, cost) = self.simulate_read(&self.candidate_table, key, set);
         cost.into_iter().for_each(|cost| results.candidate_costs.add(cost));
         let mut fuel = cost.unwrap_or_default().fuel;
-        if is_single && candidate.is_merged() {
-            // Rendering is not enough: the candidate must also merge this state, or the item breaks
-            // at its first conflict.
+        if has_single_sibling && candidate.is_merged() {
+            // Also check that the candidate can merge this single sibling. Otherwise the item would
+            // become unreadable at its first conflict.
             let failure = self.single_sibling_failure(key, &module_siblings(set), results);
             if let Some((reason, fuel_used)) = failure {
                 (candidate, fuel) = (reason, fuel_used);
@@ -386,7 +388,7 @@ impl ModuleComparator {
         if !module_output.is_empty() && results.module_output.len() < MAX_LOGGED_ITEMS {
             results.module_output.push((key.clone(), module_output));
         }
-        let outcome = results.classify(is_single, &current, &candidate, fuel);
+        let outcome = results.classify(has_single_sibling, &current, &candidate, fuel);
         let examples = results.examples.iter();
         let example_count = examples.filter(|example| example.outcome == outcome).count();
         if outcome != ComparisonOutcome::Same && example_count < self.max_examples {
@@ -425,7 +427,7 @@ impl DryRunResults {
     /// Determines an item's outcome and updates the counters.
     fn classify(
         &mut self,
-        is_single: bool,
+        has_single_sibling: bool,
         current: &ReadResult,
         candidate: &ReadResult,
         fuel: u64,
@@ -434,7 +436,7 @@ impl DryRunResults {
         match candidate {
             ReadResult::Failed(reason) => {
                 self.count_failure(reason, fuel);
-                if is_single {
+                if has_single_sibling {
                     self.unreadable += 1;
                     return ComparisonOutcome::Unreadable;
                 }
@@ -449,7 +451,7 @@ impl DryRunResults {
                 self.unresolved += 1;
                 ComparisonOutcome::Unresolved
             }
-            merged if merged == current => {
+            merge_result if merge_result == current => {
                 self.same += 1;
                 ComparisonOutcome::Same
             }
@@ -474,18 +476,18 @@ impl DryRunResults {
     }
 
     /// Returns the number of currently merged items whose value would change.
-    pub fn changed(&self) -> u64 {
+    pub fn changed_item_count(&self) -> u64 {
         self.different - self.newly_merged
     }
 
     /// Returns whether any currently readable item would fail or change.
     pub fn is_breaking(&self) -> bool {
-        self.regressions + self.changed() > 0
+        self.regressions + self.changed_item_count() > 0
     }
 
     /// Returns the total number of items tested.
     pub fn items_tested(&self) -> u64 {
-        self.sibling_sets + self.single_states
+        self.conflicting_items + self.single_sibling_items
     }
 }
 
@@ -501,7 +503,7 @@ mod tests {
     fn each_item_is_counted_under_one_outcome() {
         let failed = || ReadResult::Failed("ran out of fuel (limit 5)".to_owned());
         let mut results = DryRunResults::default();
-        for (is_single, current, candidate, outcome) in [
+        for (has_single_sibling, current, candidate, outcome) in [
             (false, value(b"a"), value(b"a"), ComparisonOutcome::Same),
             (false, ReadResult::Deleted, ReadResult::Deleted, ComparisonOutcome::Same),
             (false, value(b"a"), value(b"b"), ComparisonOutcome::Different),
@@ -513,7 +515,7 @@ mod tests {
             (true, value(b"a"), failed(), ComparisonOutcome::Unreadable),
             (true, value(b"a"), value(b"a"), ComparisonOutcome::Same),
         ] {
-            let actual = results.classify(is_single, &current, &candidate, 7);
+            let actual = results.classify(has_single_sibling, &current, &candidate, 7);
             assert_eq!(actual, outcome, "{current:?} {candidate:?}");
         }
         assert_eq!((results.same, results.different), (3, 4));
@@ -536,9 +538,9 @@ mod tests {
     #[test]
     fn percentiles_are_computed_from_samples() {
         assert_eq!(Percentiles::from_samples(Vec::new()), Percentiles::default());
-        let one = Percentiles::from_samples(vec![7]);
-        assert_eq!((one.p50, one.p99, one.max), (7, 7, 7));
-        let many = Percentiles::from_samples((1..=1000).rev().collect());
-        assert_eq!((many.p50, many.p99, many.max), (501, 991, 1000));
+        let one_sample = Percentiles::from_samples(vec![7]);
+        assert_eq!((one_sample.p50, one_sample.p99, one_sample.max), (7, 7, 7));
+        let many_samples = Percentiles::from_samples((1..=1000).rev().collect());
+        assert_eq!((many_samples.p50, many_samples.p99, many_samples.max), (501, 991, 1000));
     }
 }

@@ -70,7 +70,7 @@ impl ItemSample {
     }
 
     fn add(&mut self, replica: NodeId, rows: impl Iterator<Item = (ItemKey, SiblingSet)>) {
-        let mut non_conflicts = 0;
+        let mut non_conflict_count = 0;
         for (key, set) in rows {
             self.items_scanned += 1;
             if set.is_absent() || self.is_full() {
@@ -80,10 +80,10 @@ impl ItemSample {
             let bytes: u64 = values.map(|value| value.len() as u64).sum();
             if set.len() > 1 {
                 self.conflicts.push((replica, key, set));
-            } else if non_conflicts < MAX_NON_CONFLICTS_PER_PAGE
+            } else if non_conflict_count < MAX_NON_CONFLICTS_PER_PAGE
                 && self.non_conflicts.len() < MAX_SAMPLED_NON_CONFLICTS
             {
-                non_conflicts += 1;
+                non_conflict_count += 1;
                 self.non_conflicts.push((replica, key, set));
             } else {
                 continue;
@@ -107,9 +107,9 @@ impl Node {
         change: &CatalogChange,
         name: &str,
     ) -> Result<(), AdminError> {
-        let stamp =
+        let origin =
             ChangeOrigin { at_us: self.services.clock.now().wall_us, node_name: self.name.clone() };
-        let changes = TableChange::affected_tables(&self.catalog(), change, &stamp);
+        let changes = TableChange::affected_tables(&self.catalog(), change, &origin);
         for change in changes.iter().filter(|change| change.changes_storage_format()) {
             if self.may_hold_items(change.before.id).await {
                 return Err(AdminError::ConfirmationRequired(format!(
@@ -149,11 +149,11 @@ impl Node {
                  again, or use another node",
             )
         })?;
-        let count = changes.len() as u32;
+        let table_count = changes.len() as u32;
         let mut sandbox_state: Option<SandboxState> = None;
         let mut reports = Vec::new();
         for change in changes {
-            let sample = self.sample_items(change.before.id, SAMPLING_TIMEOUT / count).await;
+            let sample = self.sample_items(change.before.id, SAMPLING_TIMEOUT / table_count).await;
             if sample.conflicts.is_empty() && sample.non_conflicts.is_empty() {
                 continue;
             }
@@ -163,7 +163,7 @@ impl Node {
                     Some(sandbox_state) => sandbox_state,
                     None => (modules.new_dry_run_sandbox()?, BTreeSet::new()),
                 };
-                let time_budget = (&*clock, MERGE_TIMEOUT / count);
+                let time_budget = (&*clock, MERGE_TIMEOUT / table_count);
                 test_sample(&*modules, sandbox_state, &change, &sample, time_budget)
             });
             let (reusable_state, report) = crate::admin::map_join_error(merge_task.await)??;
@@ -178,17 +178,19 @@ impl Node {
         let clock = self.services.clock.clone();
         let deadline_ms = clock.now().monotonic_ms + time_budget.as_millis() as u64;
         let partitions = self.partition_count();
-        let width = partitions.div_ceil(RING_SEGMENT_COUNT).max(1);
+        let segment_width = partitions.div_ceil(RING_SEGMENT_COUNT).max(1);
         let mut segments: Vec<RingSegment> = (0..partitions)
-            .step_by(width as usize)
-            .map(|first| RingSegment {
-                cursor: ScanPosition { partition: Partition(first), after: None },
-                last_partition: Partition((first + width - 1).min(partitions - 1)),
+            .step_by(segment_width as usize)
+            .map(|first_partition| RingSegment {
+                cursor: ScanPosition { partition: Partition(first_partition), after: None },
+                last_partition: Partition(
+                    (first_partition + segment_width - 1).min(partitions - 1),
+                ),
             })
             .collect();
         let mut sample = ItemSample::default();
         while !segments.is_empty() {
-            let mut remaining = Vec::new();
+            let mut unfinished_segments = Vec::new();
             for segment in segments {
                 let now_ms = clock.now().monotonic_ms;
                 if now_ms >= deadline_ms || sample.is_full() {
@@ -196,9 +198,9 @@ impl Node {
                 }
                 let next =
                     self.sample_segment(table, segment, deadline_ms - now_ms, &mut sample).await;
-                remaining.extend(next);
+                unfinished_segments.extend(next);
             }
-            segments = remaining;
+            segments = unfinished_segments;
         }
         sample.is_complete = true;
         sample
@@ -243,15 +245,16 @@ impl TableChange {
     fn affected_tables(
         catalog: &Catalog,
         change: &CatalogChange,
-        stamp: &ChangeOrigin,
+        origin: &ChangeOrigin,
     ) -> Vec<Self> {
         if matches!(change, CatalogChange::SetTable { name, .. } if catalog.table(name).is_none()) {
-            // A new table has no items and does not affect other tables.
+            // Skip the check for a new table, which has no items and does not affect other tables.
             return Vec::new();
         }
         let mut after = catalog.clone();
-        if after.apply(change, stamp).is_err() {
-            // An invalid change needs no check. The error is reported when the caller applies it.
+        if after.apply(change, origin).is_err() {
+            // Skip the check for an invalid change. The caller gets the error when applying the
+            // change.
             return Vec::new();
         }
         let mut after = after.resolve();
@@ -275,7 +278,8 @@ impl TableChange {
 
     /// Returns whether the table switches between plain values and data type states.
     fn changes_storage_format(&self) -> bool {
-        // The format of a deleted reconciler is unknown, so it is not treated as a mismatch.
+        // Require a module both before and after the change: a deleted reconciler's storage format
+        // is unknown and does not count as a mismatch.
         self.before.module.is_some()
             && self.after.module.is_some()
             && self.before.is_data_type() != self.after.is_data_type()
@@ -288,22 +292,22 @@ type SandboxState = (DryRunSandbox, BTreeSet<Digest>);
 /// Runs the old and the new module on the sampled items. Blocks.
 fn test_sample(
     modules: &dyn ModuleRegistry,
-    (mut sandbox, mut compiled): SandboxState,
+    (mut sandbox, mut compiled_digests): SandboxState,
     TableChange { before, after }: &TableChange,
     sample: &ItemSample,
     (clock, time_budget): (&dyn Clock, Duration),
 ) -> Result<(SandboxState, DryRunReport), AdminError> {
     let start_ms = clock.now().monotonic_ms;
     for module in [&before.module, &after.module].into_iter().flatten() {
-        if compiled.insert(module.digest) {
+        if compiled_digests.insert(module.digest) {
             let bytes = load_module_bytes(modules, module.digest)?;
             sandbox.prepare(&bytes).map_err(invalid_module_error)?;
         }
     }
     let comparator = ModuleComparator {
         sandbox,
-        current: before.clone(),
-        candidate: after.clone(),
+        current_table: before.clone(),
+        candidate_table: after.clone(),
         test_single_values: true,
         max_examples: DEFAULT_EXAMPLE_COUNT,
     };
@@ -335,18 +339,18 @@ fn test_sample(
         stop_reason,
         elapsed_ms: clock.now().monotonic_ms.saturating_sub(start_ms),
     };
-    Ok(((comparator.sandbox, compiled), report))
+    Ok(((comparator.sandbox, compiled_digests), report))
 }
 
 /// Summarizes for the operator how many items would become unreadable or change.
 fn describe_impact(report: &DryRunReport) -> String {
     let DryRunResults { regressions, failures, .. } = &report.results;
-    let changed = report.results.changed();
+    let changed_count = report.results.changed_item_count();
     let reason = failures.iter().max_by_key(|(_, failures)| failures.count);
     let reason = reason.map_or_else(String::new, |(reason, _)| format!(" ({reason})"));
     let parts = [
         (*regressions, format!("{regressions} could not be read any more{reason}")),
-        (changed, format!("{changed} would be read as something else")),
+        (changed_count, format!("{changed_count} would be read as something else")),
     ];
     let parts = parts.into_iter().filter(|(count, _)| *count > 0);
     let parts: Vec<String> = parts.map(|(_, text)| text).collect();

@@ -49,7 +49,7 @@ impl Node {
     /// intents, and returns their keys as ranges.
     async fn unresolved_transactions(
         &self,
-        mut remaining: Vec<(Partition, KeyRange)>,
+        mut remaining_ranges: Vec<(Partition, KeyRange)>,
     ) -> Result<Vec<(Partition, KeyRange)>, Rejection> {
         let single_key_range = |key: &ItemKey| {
             KeyRange::for_partition_key(
@@ -58,9 +58,10 @@ impl Node {
                 &SortKeyBounds::default(),
             )
         };
-        let mut unresolved = Vec::new();
-        while !remaining.is_empty() {
-            let batch = remaining.split_off(remaining.len().saturating_sub(MAX_CONCURRENT_GROUPS));
+        let mut unresolved_ranges = Vec::new();
+        while !remaining_ranges.is_empty() {
+            let batch = remaining_ranges
+                .split_off(remaining_ranges.len().saturating_sub(MAX_CONCURRENT_GROUPS));
             let scan_request = |(group, range): &(_, KeyRange)| {
                 table_request(
                     TRANSACTION_RECORD_TABLE,
@@ -76,12 +77,14 @@ impl Node {
                     participant::decode_record(Some(record))
                         .is_some_and(|transaction| !transaction.unresolved_items.is_empty())
                 };
-                let pending = items.iter().filter(|(_, record)| has_intents(record));
-                unresolved.extend(pending.map(|(key, _)| (group, single_key_range(key))));
-                remaining.extend(resume_after.map(|key| (group, range.advance_past(&key, false))));
+                let pending_records = items.iter().filter(|(_, record)| has_intents(record));
+                unresolved_ranges
+                    .extend(pending_records.map(|(key, _)| (group, single_key_range(key))));
+                remaining_ranges
+                    .extend(resume_after.map(|key| (group, range.advance_past(&key, false))));
             }
         }
-        Ok(unresolved)
+        Ok(unresolved_ranges)
     }
 
     /// Returns a position per Raft group up to which the history contains every write committed
@@ -92,13 +95,13 @@ impl Node {
         prefix: KeyPrefix,
     ) -> Result<Vec<Version>, Rejection> {
         let groups = self.all_groups();
-        let mut pending = groups
+        let mut pending_ranges = groups
             .iter()
             .map(|group| (*group, KeyRange::for_table(TRANSACTION_RECORD_TABLE)))
             .collect();
         for _ in 0..MAX_INTENT_POLLS {
-            pending = self.unresolved_transactions(pending).await?;
-            if pending.is_empty() {
+            pending_ranges = self.unresolved_transactions(pending_ranges).await?;
+            if pending_ranges.is_empty() {
                 let requests = groups.iter().map(|group| {
                     table_request(table.id, *group, history_request(prefix, ChangeQueryStart::Now))
                 });
@@ -120,11 +123,11 @@ impl Node {
         prefix: KeyPrefix,
         positions: &[Option<Version>],
     ) -> Result<Vec<(Partition, ChangeBatch)>, Rejection> {
-        let requested = self.all_groups().into_iter().zip(positions);
-        let requested: Vec<_> =
-            requested.filter_map(|(group, position)| Some((group, (*position)?))).collect();
+        let requested_groups = self.all_groups().into_iter().zip(positions);
+        let requested_groups: Vec<_> =
+            requested_groups.filter_map(|(group, position)| Some((group, (*position)?))).collect();
         let (mut pages, mut bytes) = (Vec::new(), 0);
-        for batch in requested.chunks(MAX_CONCURRENT_GROUPS) {
+        for batch in requested_groups.chunks(MAX_CONCURRENT_GROUPS) {
             let requests = batch.iter().map(|(group, position)| {
                 table_request(
                     table.id,

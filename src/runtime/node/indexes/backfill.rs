@@ -47,13 +47,13 @@ pub async fn run_index_backfill(node: Weak<Node>) {
         let Some(node) = node.upgrade() else { return };
         let tables = node.tables();
         let revision = |table: &Table| Some((table.id, table.creation_versions.as_ref()?.revision));
-        let current: BTreeMap<TableId, u64> =
+        let current_revisions: BTreeMap<TableId, u64> =
             tables.values().filter_map(|table| revision(table)).collect();
-        applied_revisions.retain(|table, revision| current.get(table) == Some(revision));
-        if applied_revisions.len() == current.len() || !node.is_maintenance_leader() {
+        applied_revisions.retain(|table, revision| current_revisions.get(table) == Some(revision));
+        if applied_revisions.len() == current_revisions.len() || !node.is_maintenance_leader() {
             continue;
         }
-        for table in tables.values().filter(|table| current.contains_key(&table.id)) {
+        for table in tables.values().filter(|table| current_revisions.contains_key(&table.id)) {
             if applied_revisions.contains_key(&table.id) {
                 continue;
             }
@@ -81,13 +81,15 @@ impl Node {
         let Some(derivation) = derivations::for_table(table) else {
             return Ok(());
         };
-        let built = self.sync_derivation(table, self.all_groups(), None).await?;
+        let built_indexes = self.sync_index_definitions(table, self.all_groups(), None).await?;
         for index in &derivation.indexes {
-            let groups = self.all_groups().into_iter().zip(&built);
-            let incomplete = groups.filter(|(_, built)| !built.contains(&index.key_prefix));
-            let incomplete: Vec<Partition> = incomplete.map(|(group, _)| group).collect();
-            if !incomplete.is_empty() {
-                self.backfill_index(table, index, incomplete).await?;
+            let groups = self.all_groups().into_iter().zip(&built_indexes);
+            let incomplete_groups =
+                groups.filter(|(_, built_indexes)| !built_indexes.contains(&index.key_prefix));
+            let incomplete_groups: Vec<Partition> =
+                incomplete_groups.map(|(group, _)| group).collect();
+            if !incomplete_groups.is_empty() {
+                self.backfill_index(table, index, incomplete_groups).await?;
                 tracing::info!(table = %table.name, index = %index.name, "index backfill finished");
             }
         }
@@ -116,17 +118,17 @@ impl Node {
         groups: Vec<Partition>,
     ) -> Result<(), Rejection> {
         let initial_state = |group| (group, KeyRange::for_table(table.id), Version(0));
-        let mut remaining: VecDeque<_> = groups.into_iter().map(initial_state).collect();
+        let mut remaining_scans: VecDeque<_> = groups.into_iter().map(initial_state).collect();
         // Raft groups whose items have all been reindexed, each with the version of its last
         // backfill write.
         let mut scanned_groups = Vec::new();
-        while !remaining.is_empty() || !scanned_groups.is_empty() {
+        while !remaining_scans.is_empty() || !scanned_groups.is_empty() {
             self.ensure_definition_unchanged(table)?;
-            if remaining.is_empty() {
+            if remaining_scans.is_empty() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             let batch: Vec<_> =
-                remaining.drain(..MAX_CONCURRENT_GROUPS.min(remaining.len())).collect();
+                remaining_scans.drain(..MAX_CONCURRENT_GROUPS.min(remaining_scans.len())).collect();
             let limit = read_batch_size(table).div_ceil(batch.len().max(1));
             let scan_request = |(group, range, _): &(Partition, KeyRange, Version)| {
                 table_request(
@@ -155,7 +157,7 @@ impl Node {
                 let last_version =
                     versions.by_ref().take(page.items.len()).fold(last_version, Version::max);
                 match remaining_range(range, page) {
-                    Some(range) => remaining.push_front((group, range, last_version)),
+                    Some(range) => remaining_scans.push_front((group, range, last_version)),
                     None => scanned_groups.push((group, last_version)),
                 }
             }
@@ -164,8 +166,8 @@ impl Node {
         Ok(())
     }
 
-    /// Marks the index as complete in the groups whose outbox has delivered all backfill entries.
-    /// Returns the other groups.
+    /// Marks the index as complete in each Raft group whose outbox (queue of outgoing index
+    /// entries) has delivered all backfill entries. Returns the groups that are still delivering.
     async fn mark_delivered_groups(
         &self,
         table: &Table,
@@ -180,21 +182,23 @@ impl Node {
             )
         };
         let outboxes = self.scan_all(scanned_groups.iter().map(peek_outbox).collect()).await?;
-        let (mut done, mut pending) = (Vec::new(), Vec::new());
+        let (mut delivered_groups, mut pending_groups) = (Vec::new(), Vec::new());
         for ((group, last_version), outbox) in scanned_groups.into_iter().zip(outboxes) {
-            // An outbox record has the version that follows the write that produced it.
+            // Keep waiting if the outbox still holds a backfill entry. Add 1 because an outbox
+            // record's version is one higher than the version of the write that produced the
+            // record.
             if outbox
                 .items
                 .first()
                 .is_some_and(|(key, _)| row_version(key).0 <= last_version.0.saturating_add(1))
             {
-                pending.push((group, last_version))
+                pending_groups.push((group, last_version))
             } else {
-                done.push(group)
+                delivered_groups.push(group)
             }
         }
-        self.sync_derivation(table, done, Some(index.key_prefix)).await?;
-        Ok(pending)
+        self.sync_index_definitions(table, delivered_groups, Some(index.key_prefix)).await?;
+        Ok(pending_groups)
     }
 
     /// Deletes the rows of the table's dropped indexes and histories.
@@ -203,17 +207,21 @@ impl Node {
         table: &Table,
         derivation: &Derivation,
     ) -> Result<(), Rejection> {
-        if !table.creation_versions.as_ref().is_some_and(|births| births.has_changed) {
+        if !table
+            .creation_versions
+            .as_ref()
+            .is_some_and(|creation_versions| creation_versions.has_changed)
+        {
             return Ok(());
         }
-        let (unused, revision) = (derivation.unused_ranges(), derivation.revision);
-        let group_ranges = |group| unused.iter().map(move |range| (group, range.clone()));
-        let mut remaining: VecDeque<_> =
+        let (unused_ranges, revision) = (derivation.unused_ranges(), derivation.revision);
+        let group_ranges = |group| unused_ranges.iter().map(move |range| (group, range.clone()));
+        let mut remaining_scans: VecDeque<_> =
             self.all_groups().into_iter().flat_map(group_ranges).collect();
-        while !remaining.is_empty() {
+        while !remaining_scans.is_empty() {
             self.ensure_definition_unchanged(table)?;
             let batch: Vec<_> =
-                remaining.drain(..MAX_CONCURRENT_GROUPS.min(remaining.len())).collect();
+                remaining_scans.drain(..MAX_CONCURRENT_GROUPS.min(remaining_scans.len())).collect();
             let scan_request = |(group, range): &(Partition, KeyRange)| {
                 table_request(
                     table.id,
@@ -224,7 +232,7 @@ impl Node {
             let pages = self.scan_all(batch.iter().map(scan_request).collect()).await?;
             let mut removals = Vec::new();
             for ((group, range), page) in batch.into_iter().zip(pages) {
-                remaining.extend(remaining_range(range, &page).map(|range| (group, range)));
+                remaining_scans.extend(remaining_range(range, &page).map(|range| (group, range)));
                 let keys: Vec<_> = page.items.into_iter().map(|(key, _)| key).collect();
                 if !keys.is_empty() {
                     removals.push(table_request(

@@ -38,12 +38,12 @@ const THROTTLE_FACTOR: u32 = 2;
 /// Verifies all indexes periodically and after a member is removed, until the node is dropped. Runs
 /// only on the live node with the lowest id.
 pub async fn run_index_verification(node: Weak<Node>) {
-    let (mut next_run, mut removed) = (Instant::now() + INITIAL_DELAY, None);
+    let (mut next_run, mut last_removed_count) = (Instant::now() + INITIAL_DELAY, None);
     loop {
         let Some(node) = node.upgrade() else { return };
-        let removed_now = Some(node.removed_member_count());
-        if std::mem::replace(&mut removed, removed_now)
-            .is_some_and(|before| Some(before) != removed_now)
+        let removed_count = Some(node.removed_member_count());
+        if std::mem::replace(&mut last_removed_count, removed_count)
+            .is_some_and(|previous_count| Some(previous_count) != removed_count)
         {
             next_run = Instant::now();
         }
@@ -97,32 +97,32 @@ impl Node {
         index: &SecondaryIndex,
         group: Partition,
     ) -> Result<usize, Rejection> {
-        let mut repaired = 0;
+        let mut repaired_count = 0;
         let ranges = [KeyRange::for_table(table.id), index.key_prefix.range(table.id)];
         for (range, is_item_range) in ranges.into_iter().zip([true, false]) {
-            let mut remaining = Some(range);
-            while let Some(range) = remaining {
+            let mut next_range = Some(range);
+            while let Some(range) = next_range {
                 self.ensure_definition_unchanged(table)?;
-                let started = Instant::now();
+                let started_at = Instant::now();
                 let scan_request = table_request(
                     table.id,
                     group,
                     background_scan(range.clone(), read_batch_size(table), ScanProjection::Values),
                 );
                 let page = self.scan_all(vec![scan_request]).await?.remove(0);
-                remaining = remaining_range(range, &page);
+                next_range = remaining_range(range, &page);
                 let repairs = if is_item_range {
                     self.find_missing_entries(table, index, group, &page.items).await?
                 } else {
                     self.find_stale_entries(table, index, &page.items).await?
                 };
-                repaired += self.request_all(repairs.into_iter(), Some).await?.len();
+                repaired_count += self.request_all(repairs.into_iter(), Some).await?.len();
                 if !page.items.is_empty() {
-                    tokio::time::sleep(started.elapsed() * THROTTLE_FACTOR).await;
+                    tokio::time::sleep(started_at.elapsed() * THROTTLE_FACTOR).await;
                 }
             }
         }
-        Ok(repaired)
+        Ok(repaired_count)
     }
 
     fn index_repair_request(
@@ -148,7 +148,7 @@ impl Node {
         group: Partition,
         items: &[(ItemKey, Item)],
     ) -> Result<Vec<StrictItemRequest>, Rejection> {
-        let (mut gets, mut expected) = (Vec::new(), Vec::new());
+        let (mut get_requests, mut expected) = (Vec::new(), Vec::new());
         for (key, item) in items {
             if let Ok(Some(entry)) = index.entry_key(key, item) {
                 let entry_partition = if index.is_local {
@@ -156,14 +156,14 @@ impl Node {
                 } else {
                     entry_partition(&entry, self.partition_count())
                 };
-                gets.push(background_request(entry_partition, entry, RequestKind::Get));
+                get_requests.push(background_request(entry_partition, entry, RequestKind::Get));
                 expected.push((key, index.entry_value(key, item)));
             }
         }
-        let stored = self.get_all(gets).await?.into_iter().zip(expected);
-        let mismatched =
-            stored.filter(|(row, (_, value))| row.as_ref().is_none_or(|row| row.value != *value));
-        Ok(mismatched
+        let stored_and_expected = self.get_all(get_requests).await?.into_iter().zip(expected);
+        let mismatches = stored_and_expected
+            .filter(|(row, (_, value))| row.as_ref().is_none_or(|row| row.value != *value));
+        Ok(mismatches
             .map(|(_, (key, _))| self.index_repair_request(table, index, key, None))
             .collect())
     }
@@ -179,8 +179,9 @@ impl Node {
             Some((row.clone(), IndexEntry::decode(&entry.value)?.key))
         };
         let entries: Vec<(ItemKey, ItemKey)> = rows.iter().filter_map(decode_entry).collect();
-        let gets = entries.iter().map(|(_, key)| self.item_request(table, key, RequestKind::Get));
-        let items = self.get_all(gets.collect()).await?;
+        let get_requests =
+            entries.iter().map(|(_, key)| self.item_request(table, key, RequestKind::Get));
+        let items = self.get_all(get_requests.collect()).await?;
         let mut repairs = Vec::new();
         for ((row, key), item) in entries.into_iter().zip(items) {
             let entry = item.and_then(|item| index.entry_key(&key, &item).ok().flatten());

@@ -58,16 +58,16 @@ struct KindLabels {
 /// Lazily cached handles to the most frequently updated series of one request kind.
 #[derive(Default)]
 struct CachedSeries {
-    ok: OnceLock<Counter>,
-    no_content: OnceLock<Counter>,
-    seconds: OnceLock<Histogram>,
+    ok_counter: OnceLock<Counter>,
+    no_content_counter: OnceLock<Counter>,
+    latency: OnceLock<Histogram>,
 }
 
 /// Counters and latency histograms of completed HTTP requests.
 pub(super) struct RequestMetrics {
     totals: LabelledMetric<RequestLabels, Counter>,
-    seconds: LabelledMetric<KindLabels, Histogram>,
-    cached: [CachedSeries; ITEM_ENDPOINT_COUNT],
+    latencies: LabelledMetric<KindLabels, Histogram>,
+    cached_series: [CachedSeries; ITEM_ENDPOINT_COUNT],
 }
 
 impl RequestMetrics {
@@ -75,25 +75,25 @@ impl RequestMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let totals = LabelledMetric::default();
         registry.register("requests", "HTTP requests served", totals.clone());
-        let seconds =
+        let latencies =
             LabelledMetric::<KindLabels, Histogram>::new_with_constructor(super::latency_histogram);
-        registry.register("request_seconds", "HTTP request latency", seconds.clone());
-        RequestMetrics { totals, seconds, cached: Default::default() }
+        registry.register("request_seconds", "HTTP request latency", latencies.clone());
+        RequestMetrics { totals, latencies, cached_series: Default::default() }
     }
 
     /// Increments the counter for a completed request.
     pub(super) fn count(&self, kind: EndpointKind, status: u16, code: &'static str) {
         let (cache_index, kind) = kind.index_and_label();
         let labels = RequestLabels { kind, status, code };
-        let cached = match (cache_index, status, code) {
-            (Some(cache_index), 200, "") => &self.cached[cache_index].ok,
-            (Some(cache_index), 204, "") => &self.cached[cache_index].no_content,
+        let cached_counter = match (cache_index, status, code) {
+            (Some(cache_index), 200, "") => &self.cached_series[cache_index].ok_counter,
+            (Some(cache_index), 204, "") => &self.cached_series[cache_index].no_content_counter,
             _ => {
                 self.totals.get_or_create(&labels).inc();
                 return;
             }
         };
-        cached.get_or_init(|| self.totals.get_or_create_owned(&labels)).inc();
+        cached_counter.get_or_init(|| self.totals.get_or_create_owned(&labels)).inc();
     }
 
     /// Records a request's latency.
@@ -101,12 +101,12 @@ impl RequestMetrics {
         let (cache_index, kind) = kind.index_and_label();
         let labels = KindLabels { kind };
         let Some(cache_index) = cache_index else {
-            self.seconds.get_or_create(&labels).observe(seconds);
+            self.latencies.get_or_create(&labels).observe(seconds);
             return;
         };
-        self.cached[cache_index]
-            .seconds
-            .get_or_init(|| self.seconds.get_or_create_owned(&labels))
+        self.cached_series[cache_index]
+            .latency
+            .get_or_init(|| self.latencies.get_or_create_owned(&labels))
             .observe(seconds);
     }
 }

@@ -58,7 +58,7 @@ pub fn node_metrics(state: &NodeState) -> Vec<MetricFamily> {
         gauge(
             "kinfold_under_replicated_partitions",
             "Under-replicated partitions, as seen from this node",
-            cluster.under_replicated,
+            cluster.under_replicated_partitions,
         ),
         labelled_gauge(
             "kinfold_transfer_partitions_left",
@@ -76,17 +76,17 @@ pub fn node_metrics(state: &NodeState) -> Vec<MetricFamily> {
 /// Returns the process's memory and file descriptor metrics. Empty on systems without `/proc`.
 pub fn process_metrics() -> Vec<MetricFamily> {
     let mut families = Vec::new();
-    let mut add = |name, help, value: Option<u64>| {
+    let mut add_gauge = |name, help, value: Option<u64>| {
         families.extend(value.map(|value| gauge(name, help, value)));
     };
-    add("process_resident_memory_bytes", "Memory used by the process", resident_bytes());
+    add_gauge("process_resident_memory_bytes", "Memory used by the process", resident_bytes());
     let files = std::fs::read_dir("/proc/self/fd").ok();
-    add(
+    add_gauge(
         "process_open_fds",
         "Files and connections that the process has open",
         files.map(|files| files.count() as u64),
     );
-    add("process_max_fds", "Maximum number of open files and connections", max_open_files());
+    add_gauge("process_max_fds", "Maximum number of open files and connections", max_open_files());
     families
 }
 

@@ -64,17 +64,17 @@ impl TableMetrics {
 
     /// Adds a request's reads and writes to the table's counters.
     pub fn record_usage(&self, id: TableId, name: &Arc<str>, usage: Usage) {
-        let add = |counters: &TableCounters| {
+        let add_usage = |counters: &TableCounters| {
             counters.reads.fetch_add(usage.reads, Ordering::Relaxed);
             counters.writes.fetch_add(usage.writes, Ordering::Relaxed);
         };
         let tables = self.tables.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(counters) = tables.get(&id) {
-            return add(counters);
+            return add_usage(counters);
         }
         drop(tables);
         let mut tables = self.tables.write().unwrap_or_else(PoisonError::into_inner);
-        add(tables.entry(id).or_insert_with(|| TableCounters {
+        add_usage(tables.entry(id).or_insert_with(|| TableCounters {
             name: name.clone(),
             reads: AtomicU64::new(0),
             writes: AtomicU64::new(0),
@@ -113,8 +113,8 @@ impl TableMetrics {
             help: "Items that clients read and wrote, by table",
             samples: MetricSamples::Counter(samples.collect()),
         };
-        let with_change_feed = existing.iter().filter(|table| table.definition.changes.is_some());
-        let lag = with_change_feed.filter_map(|table| {
+        let change_feed_tables = existing.iter().filter(|table| table.definition.changes.is_some());
+        let lag = change_feed_tables.filter_map(|table| {
             let counters = tables.get(&table.id)?;
             let labels = vec![("table", counters.name.to_string())];
             Some((labels, counters.lag.seconds(self.now_ms()) as f64))

@@ -20,7 +20,7 @@ fn run_check(module: &[u8], seed: u64, cases: u64) -> Report {
 /// A compiled module and its sandbox, ready for a law check.
 pub(super) struct LawCheckFixture {
     sandbox: Sandbox,
-    loaded: Arc<LoadedModule>,
+    loaded_module: Arc<LoadedModule>,
 }
 
 impl LawCheckFixture {
@@ -28,14 +28,14 @@ impl LawCheckFixture {
     pub(super) fn new(module: &[u8], fuel: u64) -> Self {
         let limits = SandboxLimits { fuel, ..SandboxLimits::default() };
         let sandbox = Sandbox::new(limits, None).expect("a sandbox");
-        let loaded = sandbox.prepare(module).expect("a module");
-        LawCheckFixture { sandbox, loaded }
+        let loaded_module = sandbox.prepare(module).expect("a module");
+        LawCheckFixture { sandbox, loaded_module }
     }
 
     pub(super) fn run_check(&self, seed: u64, cases: u64) -> Report {
         check(
             &self.sandbox,
-            &self.loaded,
+            &self.loaded_module,
             &Samples::Module,
             Settings::new(seed, cases),
             &mut |_| ControlFlow::Continue(()),

@@ -13,7 +13,7 @@ use super::*;
 struct Fixture {
     tracker: QuarantineTracker,
     now: Now,
-    runs: u64,
+    admitted_count: u64,
 }
 
 const OUT_OF_FUEL: CallOutcome<'static> = CallOutcome::Failed("ran out of fuel");
@@ -49,12 +49,13 @@ fn request(module: &str, key: &str, dots: &[u64]) -> ModuleRequest {
 }
 
 impl Fixture {
-    /// Submits a request, and reports `outcome` if it is admitted.
+    /// Submits a request to the quarantine tracker and, if the request is admitted, reports
+    /// `outcome` as its result.
     fn submit(&mut self, request: &ModuleRequest, outcome: CallOutcome<'_>) -> Admission {
         let summary = RequestSummary::from_request(request);
         let admission = self.tracker.admit(&summary, self.now);
         if let Admission::Run { is_probe } = admission {
-            self.runs += 1;
+            self.admitted_count += 1;
             self.tracker.report(&summary, is_probe, outcome, self.now);
         }
         admission
@@ -98,8 +99,11 @@ fn poison_item_backs_off_without_affecting_others() {
         fixture.advance_ms(10);
     }
     assert!(!fixture.is_quarantined("m"));
-    let runs = fixture.runs - 1_000;
-    assert!((SAME_INPUT_FAILURE_LIMIT as u64..8).contains(&runs), "{runs} runs in ten seconds");
+    let admitted_count = fixture.admitted_count - 1_000;
+    assert!(
+        (SAME_INPUT_FAILURE_LIMIT as u64..8).contains(&admitted_count),
+        "{admitted_count} runs in ten seconds"
+    );
     let admission = fixture.submit(&poison, OUT_OF_FUEL);
     let Admission::ShortCircuit(ModuleResponse::Failed(text)) = admission else {
         panic!("{admission:?}");
@@ -115,15 +119,20 @@ fn single_failing_item_never_quarantines_module() {
         assert!(!fixture.is_quarantined("m"), "one item counts once");
         fixture.advance_ms(100);
     }
-    let runs = fixture.runs;
-    assert!(runs > QUARANTINE_THRESHOLD_ITEMS as u64, "{runs} are too few to show it");
-    assert!(runs < 24, "{runs} runs of ever new siblings in five minutes");
+    let admitted_count = fixture.admitted_count;
+    assert!(
+        admitted_count > QUARANTINE_THRESHOLD_ITEMS as u64,
+        "{admitted_count} are too few to show it"
+    );
+    assert!(admitted_count < 24, "{admitted_count} runs of ever new siblings in five minutes");
     // A request with fewer siblings than any failed one is admitted, because a client may have
     // repaired the item.
-    let repaired = fixture.submit(&request("m", "poison", &[5_000]), CallOutcome::Succeeded);
-    assert_eq!(repaired, Admission::Run { is_probe: false });
-    let after = fixture.submit(&request("m", "poison", &[5_000, 5_001]), CallOutcome::Succeeded);
-    assert_eq!(after, Admission::Run { is_probe: false }, "a success clears the backoff");
+    let repaired_admission =
+        fixture.submit(&request("m", "poison", &[5_000]), CallOutcome::Succeeded);
+    assert_eq!(repaired_admission, Admission::Run { is_probe: false });
+    let next_admission =
+        fixture.submit(&request("m", "poison", &[5_000, 5_001]), CallOutcome::Succeeded);
+    assert_eq!(next_admission, Admission::Run { is_probe: false }, "a success clears the backoff");
 }
 
 #[test]
@@ -141,7 +150,7 @@ fn new_siblings_of_failing_item_bypass_backoff() {
 fn module_failing_on_many_items_is_quarantined_and_probed() {
     let mut fixture = Fixture::default();
     fixture.trigger_quarantine("m");
-    let runs_before = fixture.runs;
+    let runs_before = fixture.admitted_count;
     for key in 0..1_000 {
         let admission = fixture.submit(&request("m", &format!("x{key}"), &[1, 2]), OUT_OF_FUEL);
         let Admission::ShortCircuit(ModuleResponse::Quarantined(text)) = admission else {
@@ -149,14 +158,14 @@ fn module_failing_on_many_items_is_quarantined_and_probed() {
         };
         assert!(text.contains("ran out of fuel"), "{text}");
     }
-    assert_eq!(fixture.runs, runs_before);
-    assert!(fixture.tracker.module_health()[&Digest::of(b"m")].short_circuited >= 1_000);
+    assert_eq!(fixture.admitted_count, runs_before);
+    assert!(fixture.tracker.module_health()[&Digest::of(b"m")].short_circuit_count >= 1_000);
     // While probes keep failing, the backoff settles at about one probe per minute.
     for tick in 0..36_000u32 {
         fixture.submit(&request("m", &format!("y{tick}"), &[1, 2]), OUT_OF_FUEL);
         fixture.advance_ms(100);
     }
-    let probes = fixture.runs - runs_before;
+    let probes = fixture.admitted_count - runs_before;
     assert!((50..80).contains(&probes), "{probes} probes in an hour");
     // Once the module works again, three back-to-back probes lift the quarantine.
     fixture.advance_ms(MAX_PROBE_BACKOFF_MS);
@@ -169,7 +178,7 @@ fn module_failing_on_many_items_is_quarantined_and_probed() {
     assert!(!fixture.is_quarantined("m"));
     let admission = fixture.submit(&request("m", "z", &[1, 2]), CallOutcome::Succeeded);
     assert_eq!(admission, Admission::Run { is_probe: false });
-    // The last failure is still reported.
+    // The module's health status still shows the last failure after the quarantine is lifted.
     let health = &fixture.tracker.module_health()[&Digest::of(b"m")];
     assert_eq!(health.last_failure.as_ref().unwrap().error, "ran out of fuel");
 }
@@ -255,7 +264,8 @@ fn rejected_values_back_off_item_without_quarantine() {
     let healthy = request("m", "healthy", &[1, 2]);
     let admitted = Admission::Run { is_probe: false };
     assert_eq!(fixture.submit(&healthy, CallOutcome::Succeeded), admitted);
-    // A rejection counts as a successful probe, so it can lift a quarantine.
+    // A probe call in which the module rejects its input counts as a success, so such calls can
+    // lift a quarantine.
     fixture.trigger_quarantine("other");
     for probe in 0..REQUIRED_PROBE_SUCCESSES {
         fixture.advance_ms(MAX_PROBE_BACKOFF_MS);

@@ -9,7 +9,8 @@ use wasmtime::component::{ComponentType, Lift, Lower};
 
 /// The WIT interface that every module must export.
 pub const RECONCILE_INTERFACE: &str = "kinfold:reconciler/reconcile@1.0.0";
-/// The optional WIT interface that generates sample values for the law check.
+/// The optional WIT interface that generates sample values for property tests of the merge
+/// function.
 pub const SAMPLES_INTERFACE: &str = "kinfold:reconciler/samples@1.0.0";
 /// The optional WIT interface of data types, which apply operations and render their state.
 pub const DATA_TYPE_INTERFACE: &str = "kinfold:reconciler/data-type@1.0.0";
@@ -59,7 +60,8 @@ pub struct Sibling<'a> {
 }
 
 impl<'a> Sibling<'a> {
-    /// Converts a sibling to its WIT form. `actor` is the serialized actor of its dot.
+    /// Converts a sibling to its WIT form. `actor` is the serialized id of the actor that wrote the
+    /// sibling.
     pub fn new(sibling: &'a ModuleSibling, actor: &'a [u8]) -> Self {
         Sibling {
             value: sibling.version.value.as_deref(),
@@ -70,7 +72,7 @@ impl<'a> Sibling<'a> {
     }
 }
 
-/// The dot and timestamp of an operation.
+/// The dot (unique write id) and timestamp of an operation.
 #[derive(ComponentType, Lower, Clone, Copy)]
 #[component(record)]
 pub struct OperationMetadata<'a> {
@@ -79,7 +81,7 @@ pub struct OperationMetadata<'a> {
     pub written_at: u64,
 }
 
-/// The dot, timestamp and idempotency key (`name`) of an operation.
+/// The dot (unique write id), timestamp and idempotency key (the `name` field) of an operation.
 #[derive(ComponentType, Lower, Clone, Copy)]
 #[component(record)]
 pub struct IdempotentOperationMetadata<'a> {
@@ -89,7 +91,7 @@ pub struct IdempotentOperationMetadata<'a> {
     pub name: u64,
 }
 
-/// An inclusive range of one actor's dot counters.
+/// An inclusive range of one actor's write sequence numbers.
 #[derive(ComponentType, Lower, Clone)]
 #[component(record)]
 pub struct DotRange {
@@ -109,13 +111,13 @@ pub struct ClientEdit<'a> {
 }
 
 impl<'a> ClientEdit<'a> {
-    pub fn new(body: &'a [u8], basis: &EditBase) -> Self {
-        let unseen = basis.unseen_writes.iter().map(|range| DotRange {
+    pub fn new(body: &'a [u8], edit_base: &EditBase) -> Self {
+        let unseen = edit_base.unseen_writes.iter().map(|range| DotRange {
             actor: range.actor.to_bytes().into(),
             first: range.first,
             last: range.last,
         });
-        ClientEdit { body, is_whole: basis.is_full_document, unseen: unseen.collect() }
+        ClientEdit { body, is_whole: edit_base.is_full_document, unseen: unseen.collect() }
     }
 }
 

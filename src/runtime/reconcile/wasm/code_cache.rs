@@ -52,17 +52,17 @@ impl CodeCache {
     }
 
     fn path(&self, digest: Digest) -> PathBuf {
-        self.dir.join(format!("{}.code", self.name(digest)))
+        self.dir.join(format!("{}.code", self.file_stem(digest)))
     }
 
-    fn name(&self, digest: Digest) -> String {
+    fn file_stem(&self, digest: Digest) -> String {
         let hex = digest.to_string().replace("sha256:", "");
         format!("{hex}-{}", self.engine_fingerprint)
     }
 
     fn checksum(&self, digest: Digest, code: &[u8]) -> [u8; 32] {
         let mut hash = Sha256::new();
-        hash.update(self.name(digest).as_bytes());
+        hash.update(self.file_stem(digest).as_bytes());
         hash.update(code);
         hash.finalize().into()
     }
@@ -89,8 +89,8 @@ impl CodeCache {
         // file, and `put` writes only the output of `Component::serialize`. See the module
         // documentation.
         #[allow(unsafe_code)]
-        let loaded = unsafe { Component::deserialize(engine, code) };
-        match loaded {
+        let load_result = unsafe { Component::deserialize(engine, code) };
+        match load_result {
             Ok(component) => Some(component),
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "compiled code does not load; compiling again");

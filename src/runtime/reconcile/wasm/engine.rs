@@ -10,11 +10,13 @@ use super::scheduler::MAX_SLOW_CALLS;
 /// Maximum number of concurrent calls outside the worker pool, for law checks and dry runs. Further
 /// calls fail with [`CallError::Busy`](super::CallError::Busy).
 const MAX_NON_WORKER_CALLS: usize = 16;
-/// Maximum core instances per component. Wrapping one core module needs up to three. A component
-/// that embeds an interpreter needs one per stubbed import interface: 13 for QuickJS.
+/// Maximum number of core WebAssembly instances per component. A wrapped core module needs up to
+/// three. A component that embeds an interpreter needs one per stubbed import interface (for
+/// example, 13 for QuickJS).
 pub(super) const MAX_CORE_INSTANCES: u32 = 16;
-/// Maximum memories per component. An embedded interpreter has one, plus empty ones for its stub
-/// adapters: 3 for QuickJS. All memories share one size limit, so having more gains nothing.
+/// Maximum number of linear memories per component. An embedded interpreter needs extra empty
+/// memories for its import stubs (for example, QuickJS has 3 in total). All memories of a call
+/// share one size limit.
 pub(super) const MAX_MEMORIES: u32 = 4;
 /// Maximum WebAssembly tables per component. Tables hold the targets of indirect calls.
 pub(super) const MAX_TABLES: u32 = 8;
@@ -39,7 +41,7 @@ pub(super) const MAX_CONCURRENT_CALLS: usize = MAX_WORKERS + MAX_SLOW_CALLS + MA
 
 /// Creates an engine for `limits`. Falls back to on-demand allocation if address space is limited,
 /// by `ulimit -v` or a CPU with 39-bit addresses.
-pub(super) fn engine(limits: &SandboxLimits) -> wasmtime::Result<Engine> {
+pub(super) fn build_engine(limits: &SandboxLimits) -> wasmtime::Result<Engine> {
     engine_with_strategy(limits, MemoryStrategy::Pooled).or_else(|error| {
         let engine = engine_with_strategy(limits, MemoryStrategy::OnDemand)?;
         tracing::warn!(
@@ -57,7 +59,7 @@ pub(super) fn engine_with_strategy(
     let mut config = Config::new();
     match strategy {
         MemoryStrategy::Pooled => {
-            config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool(limits)))
+            config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool_config(limits)))
         }
         MemoryStrategy::OnDemand => config
             .allocation_strategy(InstanceAllocationStrategy::OnDemand)
@@ -73,7 +75,7 @@ pub(super) fn engine_with_strategy(
         .wasm_memory64(false)
         .consume_fuel(true)
         .epoch_interruption(true)
-        // Backtraces are unused, and capturing one would cost more than most merges.
+        // Disable backtraces: they are unused, and capturing one would cost more than most merges.
         .wasm_backtrace_max_frames(None);
     // WebAssembly threads and shared memories are unavailable, because wasmtime's `threads` feature
     // is disabled.
@@ -81,13 +83,13 @@ pub(super) fn engine_with_strategy(
 }
 
 /// Configures an instance pool sized for the maximum number of concurrent calls.
-fn pool(limits: &SandboxLimits) -> PoolingAllocationConfig {
-    let calls = MAX_CONCURRENT_CALLS as u32;
+fn pool_config(limits: &SandboxLimits) -> PoolingAllocationConfig {
+    let max_calls = MAX_CONCURRENT_CALLS as u32;
     let mut pool = PoolingAllocationConfig::new();
-    pool.total_component_instances(calls)
-        .total_core_instances(calls * MAX_CORE_INSTANCES)
-        .total_memories(calls * MAX_MEMORIES)
-        .total_tables(calls * MAX_TABLES)
+    pool.total_component_instances(max_calls)
+        .total_core_instances(max_calls * MAX_CORE_INSTANCES)
+        .total_memories(max_calls * MAX_MEMORIES)
+        .total_tables(max_calls * MAX_TABLES)
         .max_core_instances_per_component(MAX_CORE_INSTANCES)
         .max_memories_per_component(MAX_MEMORIES)
         .max_tables_per_component(MAX_TABLES)

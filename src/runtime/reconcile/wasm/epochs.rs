@@ -15,8 +15,8 @@ use wasmtime::{Engine, EngineWeak};
 
 /// The interval between wasmtime epoch ticks.
 pub const EPOCH_MS: u64 = 10;
-/// The number of idle epochs after which the ticker parks. Waking it costs as much as a merge, so
-/// that happens at most once a second.
+/// The number of idle epochs after which the ticker thread parks. Waking the thread costs as much
+/// as a merge, so this value limits wakeups to one per second.
 const PARK_AFTER_IDLE_EPOCHS: u32 = 100;
 
 /// Advances the engine's epoch on a background thread, which exits when this value is dropped.
@@ -52,18 +52,19 @@ impl EpochTicker {
         let state = Arc::new(TickerState::default());
         let engine = engine.weak();
         let thread_state = state.clone();
-        let spawned = thread::Builder::new()
+        let join_handle = thread::Builder::new()
             .name("guest-epochs".to_owned())
             .spawn(move || thread_state.run_ticker(&engine))?;
-        let thread = spawned.thread().clone();
+        let thread = join_handle.thread().clone();
         Ok(EpochTicker { state, thread })
     }
 
     /// Registers a call. The ticker keeps running until the returned guard is dropped.
     pub fn begin_call(&self) -> ActiveCallGuard<'_> {
         self.state.started_calls.fetch_add(1, Ordering::Relaxed);
-        // No wakeup is lost: each side writes its own variable before reading the other's, with
-        // `SeqCst`. Either this call sees `is_parked`, or the ticker sees the call.
+        // `SeqCst` prevents a lost wakeup: this call writes `active_calls` before reading
+        // `is_parked`, and the ticker thread does the reverse, so at least one sees the other's
+        // write.
         let concurrent_calls = self.state.active_calls.fetch_add(1, Ordering::SeqCst) + 1;
         if self.state.is_parked.load(Ordering::SeqCst) {
             self.thread.unpark();
@@ -95,8 +96,8 @@ impl TickerState {
                 None => return,
             }
             let started_calls = self.started_calls.load(Ordering::Relaxed);
-            // A single long call also counts as idle here, but `park_while_idle` then returns
-            // immediately.
+            // Count the epochs in which no call started. If a long call is still running,
+            // `park_while_idle` returns without parking.
             idle_epochs = if started_calls == previous_started_calls { idle_epochs + 1 } else { 0 };
             previous_started_calls = started_calls;
             if idle_epochs >= PARK_AFTER_IDLE_EPOCHS {

@@ -65,8 +65,8 @@ impl CallError {
     pub(super) fn with_panic_message(self, output: &[u8]) -> Self {
         let output = String::from_utf8_lossy(output);
         match (&self, output.rfind(PANIC_PREFIX)) {
-            (CallError::Trapped(_), Some(panic)) => {
-                CallError::Trapped(to_single_line(&output[panic..]))
+            (CallError::Trapped(_), Some(panic_offset)) => {
+                CallError::Trapped(to_single_line(&output[panic_offset..]))
             }
             _ => self,
         }
@@ -83,7 +83,7 @@ pub(super) struct CallLimits {
 
 /// Converts a wasmtime error to a [`CallError`]. `memory_denied` is true if an allocation was
 /// denied; modules then trap with `unreachable`, which would hide the real cause.
-pub(super) fn classify(
+pub(super) fn classify_call_error(
     error: &wasmtime::Error,
     memory_denied: bool,
     limits: &CallLimits,
@@ -104,7 +104,8 @@ pub(super) fn classify(
         Some(trap) => CallError::Trapped(trap.to_string()),
         None => {
             let text = format!("{error:#}");
-            // Wasmtime 48 reports oversized output only through this message. A test covers it.
+            // Match on the message text, because wasmtime 48 has no error type for oversized
+            // output. A test detects changes to the message.
             if text.contains("fuel allocated for hostcalls") {
                 CallError::OutputTooLarge { limit_bytes: limits.output_bytes }
             } else if memory_denied {
@@ -120,8 +121,8 @@ pub(super) fn classify(
 /// or log line.
 pub fn to_single_line(text: &str) -> String {
     let mut line = String::new();
-    for (count, word) in text.split_whitespace().enumerate() {
-        if count > 0 {
+    for (word_index, word) in text.split_whitespace().enumerate() {
+        if word_index > 0 {
             line.push(' ');
         }
         line.extend(word.chars().filter(|char| !char.is_control()));
@@ -171,8 +172,8 @@ mod tests {
     #[test]
     fn message_is_sanitized_and_truncated() {
         assert_eq!(to_single_line(" a\r\n b\tc\u{7} "), "a b c");
-        let long = to_single_line(&"é".repeat(1000));
-        assert_eq!(long.chars().count(), MAX_REASON_CHARS + 1);
-        assert!(long.ends_with('…'));
+        let truncated_line = to_single_line(&"é".repeat(1000));
+        assert_eq!(truncated_line.chars().count(), MAX_REASON_CHARS + 1);
+        assert!(truncated_line.ends_with('…'));
     }
 }

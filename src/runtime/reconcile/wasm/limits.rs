@@ -17,8 +17,9 @@ pub struct SandboxLimits {
     /// Maximum linear memory per call. It must hold a merge's inputs and output: several values of
     /// up to 1 MiB, plus their parsed forms.
     pub memory_bytes: usize,
-    /// Wall-clock timeout per call. This is a backstop for delays that fuel does not measure, such
-    /// as swapping or slow memory copies, so it is far longer than the fuel lasts.
+    /// Wall-clock timeout per module call. A backstop for delays that fuel does not measure, such
+    /// as swapping or slow memory copies, so the timeout far exceeds the time needed to exhaust the
+    /// fuel.
     pub deadline_ms: u64,
     /// The number of worker threads, at most [`MAX_WORKERS`]. 0 means one per core.
     pub workers: usize,

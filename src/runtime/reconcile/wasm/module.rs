@@ -68,7 +68,7 @@ pub(super) struct StrictExports {
 
 #[derive(Default)]
 pub(super) struct Counters {
-    pub folds: AtomicU64,
+    pub calls: AtomicU64,
     pub failures: AtomicU64,
     pub rejections: AtomicU64,
     pub fuel: AtomicU64,
@@ -125,7 +125,7 @@ impl LoadedModule {
     /// Returns the module's execution statistics since it was loaded.
     pub fn stats(&self) -> ModuleStats {
         ModuleStats {
-            folds: self.counters.folds.load(Ordering::Relaxed),
+            calls: self.counters.calls.load(Ordering::Relaxed),
             failures: self.counters.failures.load(Ordering::Relaxed),
             rejections: self.counters.rejections.load(Ordering::Relaxed),
             fuel: self.counters.fuel.load(Ordering::Relaxed),
@@ -134,7 +134,7 @@ impl LoadedModule {
 }
 
 /// Wraps a core module in a component. A component is returned unchanged.
-pub(super) fn encode(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, InvalidModule> {
+pub(super) fn encode_component(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, InvalidModule> {
     if bytes.len() as u64 > MAX_MODULE_BYTES {
         return Err(InvalidModule::TooLarge { size: bytes.len() as u64, limit: MAX_MODULE_BYTES });
     }
@@ -144,12 +144,13 @@ pub(super) fn encode(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, InvalidMo
     if !bytes.starts_with(CORE_PREAMBLE) {
         return Err(InvalidModule::NotWasm);
     }
-    // The encoder expects a valid module.
+    // Validate the core module first, because the component encoder assumes valid input.
     Module::validate(engine, bytes)
         .map_err(|error| InvalidModule::NotCompilable(to_single_line(&format!("{error:#}"))))?;
-    // Encoding rejects a module with untyped imports, and the error names the import.
+    // Encode the module as a component. This fails, naming the import, if the module has an import
+    // without a WIT type.
     wit_metadata::embed_wit_types(bytes)
-        .and_then(|typed| ComponentEncoder::default().module(&typed))
+        .and_then(|typed_module| ComponentEncoder::default().module(&typed_module))
         .and_then(|encoder| encoder.validate(true).encode())
         .map_err(|error| InvalidModule::NotEncodable(to_single_line(&format!("{error:#}"))))
 }
@@ -270,9 +271,10 @@ impl ExportedInterface<'_> {
         Params: ComponentNamedList + Lower,
         Return: ComponentNamedList + Lift,
     {
-        let other = ExportedInterface { name, ..self };
-        let found = other.is_exported().then(|| other.func::<Params, Return>(function));
-        found.transpose()
+        let interface = ExportedInterface { name, ..self };
+        let lookup_result =
+            interface.is_exported().then(|| interface.func::<Params, Return>(function));
+        lookup_result.transpose()
     }
 
     /// Looks up an exported function, checks its type and returns its index.
@@ -281,20 +283,20 @@ impl ExportedInterface<'_> {
         Params: ComponentNamedList + Lower,
         Return: ComponentNamedList + Lift,
     {
-        let mistyped = |reason: String| InvalidModule::MistypedExport {
+        let mistyped_error = |reason: String| InvalidModule::MistypedExport {
             export: format!("{} {name}", self.name),
             reason,
         };
-        let found = self
+        let export = self
             .component
             .get_export(None, self.name)
             .and_then(|(_, instance)| self.component.get_export(Some(&instance), name));
-        let (item, index) = found.ok_or_else(|| mistyped("it is missing".to_owned()))?;
+        let (item, index) = export.ok_or_else(|| mistyped_error("it is missing".to_owned()))?;
         let ComponentItem::ComponentFunc(func) = item else {
-            return Err(mistyped("not a function".to_owned()));
+            return Err(mistyped_error("not a function".to_owned()));
         };
         self.typecheck::<Params, Return>(&func)
-            .map_err(|error| mistyped(to_single_line(&format!("{error:#}"))))?;
+            .map_err(|error| mistyped_error(to_single_line(&format!("{error:#}"))))?;
         Ok(index)
     }
 

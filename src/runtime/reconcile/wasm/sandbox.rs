@@ -18,26 +18,28 @@ use super::abi::{self, MergeOutcome, ModuleDescription};
 use super::code_cache::CodeCache;
 use super::debug_output::DebugOutput;
 use super::engine::{
-    MAX_CONCURRENT_CALLS, MAX_CORE_INSTANCES, MAX_MEMORIES, MAX_TABLE_ELEMENTS, MAX_TABLES, engine,
+    MAX_CONCURRENT_CALLS, MAX_CORE_INSTANCES, MAX_MEMORIES, MAX_TABLE_ELEMENTS, MAX_TABLES,
+    build_engine,
 };
 use super::epochs::{EPOCH_MS, EpochTicker};
-use super::failure::{CallError, CallLimits, InvalidModule, classify, to_single_line};
+use super::failure::{CallError, CallLimits, InvalidModule, classify_call_error, to_single_line};
 use super::limits::SandboxLimits;
-use super::module::{Counters, LoadedModule, compile, encode, link};
+use super::module::{Counters, LoadedModule, compile, encode_component, link};
 use super::workers::on_time_slice_expired;
 use crate::{ModuleStats, built_in_updates};
 
 /// Maximum number of loaded modules per node, equal to the catalog's limit on reconcilers. Each
 /// takes a few hundred kilobytes of compiled code.
 pub const MAX_LOADED_MODULES: usize = 1024;
-/// A call's time slice in the fast lane: about 20 ms, a thousand times a typical merge.
+/// How long a module call may run before it is demoted to low priority, in wasmtime epochs: about
+/// 20 ms, a thousand times a typical merge.
 const TIME_SLICE_EPOCHS: u64 = 2;
 /// The interval at which a long-running call checks for shutdown or cancellation.
 const RECHECK_INTERVAL_EPOCHS: u64 = 50;
 /// Allowance on top of the output limit for a result's lengths, names and content types.
 const OUTPUT_OVERHEAD_BYTES: u64 = 64 << 10;
-/// Output limit for generated law check samples. In practice, the module's memory limit is reached
-/// first.
+/// Size limit of the sample values that a module generates for merge property tests. In practice,
+/// the module's memory limit is reached first.
 const MAX_SAMPLES_BYTES: u64 = 16 << 20;
 /// Maximum length of a rendered view's content type, which is sent as an HTTP header.
 const MAX_CONTENT_TYPE_BYTES: usize = 256;
@@ -86,8 +88,8 @@ pub(super) struct InstanceState {
     output: DebugOutput,
 }
 
-/// Returns the number of epochs until the call's next check, and deducts it from the remaining
-/// time.
+/// Returns the number of wasmtime epochs until the next timeout check, and deducts them from the
+/// call's remaining time.
 fn next_epoch_deadline(state: &mut InstanceState, epochs: u64) -> u64 {
     let epochs = epochs.clamp(1, state.epochs_left.max(1));
     state.epochs_left = state.epochs_left.saturating_sub(epochs);
@@ -121,13 +123,13 @@ impl ResourceLimiter for InstanceState {
         if self.output.try_capture(growth_bytes) {
             return Ok(false);
         }
-        let used = self.memory_used + growth_bytes;
-        let allowed = used <= self.memory_limit_bytes;
-        if allowed {
-            self.memory_used = used;
+        let new_total_bytes = self.memory_used + growth_bytes;
+        let is_allowed = new_total_bytes <= self.memory_limit_bytes;
+        if is_allowed {
+            self.memory_used = new_total_bytes;
         }
-        self.memory_denied |= !allowed;
-        Ok(allowed)
+        self.memory_denied |= !is_allowed;
+        Ok(is_allowed)
     }
 
     fn table_growing(
@@ -156,7 +158,7 @@ impl Sandbox {
     /// Creates an empty sandbox. Compiled code is cached in `cache_dir`, if given. Cached code runs
     /// unverified, so other users must not be able to write to that directory.
     pub fn new(limits: SandboxLimits, cache_dir: Option<PathBuf>) -> Result<Self, SandboxError> {
-        let engine = engine(&limits).map_err(|error| SandboxError::Engine(error.into()))?;
+        let engine = build_engine(&limits).map_err(|error| SandboxError::Engine(error.into()))?;
         Sandbox::with_engine(engine, limits, cache_dir)
     }
 
@@ -183,25 +185,27 @@ impl Sandbox {
     /// Wraps a core module in a component, as [`Sandbox::prepare`] does. A component is returned
     /// unchanged.
     pub fn encode(&self, bytes: &[u8]) -> Result<Vec<u8>, InvalidModule> {
-        encode(&self.engine, bytes)
+        encode_component(&self.engine, bytes)
     }
 
     /// Compiles a module without registering it for requests. Blocks for tens of milliseconds.
     pub fn prepare(&self, bytes: &[u8]) -> Result<Arc<LoadedModule>, InvalidModule> {
         let digest = Digest::of(bytes);
-        if let Some(loaded) = self.get_module(digest) {
-            return Ok(loaded);
+        if let Some(module) = self.get_module(digest) {
+            return Ok(module);
         }
-        // A built-in module keeps its released digest, but its latest build is executed.
+        // For a built-in module, compile the latest build, but keep identifying the module by the
+        // digest of its first release.
         let (code, code_digest) = match built_in_updates::latest_build(digest) {
-            Some(newest) => (newest, Digest::of(newest)),
+            Some(latest_build) => (latest_build, Digest::of(latest_build)),
             None => (bytes, digest),
         };
-        let cached = self.cache.as_ref().and_then(|cache| cache.get(&self.engine, code_digest));
-        let component = match cached {
+        let cached_component =
+            self.cache.as_ref().and_then(|cache| cache.get(&self.engine, code_digest));
+        let component = match cached_component {
             Some(component) => component,
             None => {
-                let component = compile(&self.engine, &encode(&self.engine, code)?)?;
+                let component = compile(&self.engine, &encode_component(&self.engine, code)?)?;
                 // Link first, so that invalid modules are not cached.
                 link(&self.engine, &component)?;
                 if let Some(cache) = &self.cache {
@@ -211,7 +215,7 @@ impl Sandbox {
             }
         };
         let (instance_pre, exports) = link(&self.engine, &component)?;
-        let mut loaded = LoadedModule {
+        let mut module = LoadedModule {
             digest,
             size_bytes: bytes.len() as u64,
             description: ModuleDescription {
@@ -224,42 +228,42 @@ impl Sandbox {
             exports,
             counters: Counters::default(),
         };
-        let index = loaded.exports.describe;
+        let index = module.exports.describe;
         let (description,) = self
-            .call::<_, abi::DescribeResult>(&loaded, index, (), OUTPUT_OVERHEAD_BYTES)
+            .call::<_, abi::DescribeResult>(&module, index, (), OUTPUT_OVERHEAD_BYTES)
             .map_err(InvalidModule::DescribeFailed)?;
-        loaded.description = ModuleDescription {
+        module.description = ModuleDescription {
             summary: to_single_line(&description.summary),
             version: to_single_line(&description.version),
             ..description
         };
-        let data_type = loaded.exports.data_type.as_ref();
+        let data_type = module.exports.data_type.as_ref();
         if let Some(strict) = data_type.and_then(|exports| exports.strict) {
             let (is_strict_only,) = self
                 .call::<_, abi::IsStrictOnlyResult>(
-                    &loaded,
+                    &module,
                     strict.is_strict_only,
                     (),
                     OUTPUT_OVERHEAD_BYTES,
                 )
                 .map_err(InvalidModule::DescribeFailed)?;
-            loaded.is_strict_only = is_strict_only;
+            module.is_strict_only = is_strict_only;
         }
-        Ok(Arc::new(loaded))
+        Ok(Arc::new(module))
     }
 
     /// Compiles a module and registers it for requests. Blocks during compilation.
     pub fn load(&self, bytes: &[u8]) -> Result<Arc<LoadedModule>, InvalidModule> {
-        let prepared = self.prepare(bytes)?;
+        let module = self.prepare(bytes)?;
         let mut modules = self.modules.write().unwrap_or_else(PoisonError::into_inner);
         let has_capacity =
-            modules.len() < MAX_LOADED_MODULES || modules.contains_key(&prepared.digest);
+            modules.len() < MAX_LOADED_MODULES || modules.contains_key(&module.digest);
         if !has_capacity {
             return Err(InvalidModule::TooManyModules { limit: MAX_LOADED_MODULES });
         }
         // If two threads load the same module concurrently, keep the first instance and its
         // statistics.
-        Ok(modules.entry(prepared.digest).or_insert(prepared).clone())
+        Ok(modules.entry(module.digest).or_insert(module).clone())
     }
 
     /// Returns the module with this digest, or `None` if it is not loaded.
@@ -277,14 +281,14 @@ impl Sandbox {
     /// Returns the execution statistics of each loaded module.
     pub fn stats(&self) -> BTreeMap<Digest, ModuleStats> {
         let modules = self.modules.read().unwrap_or_else(PoisonError::into_inner);
-        let stats = modules.iter().map(|(digest, loaded)| (*digest, loaded.stats()));
+        let stats = modules.iter().map(|(digest, module)| (*digest, module.stats()));
         stats.collect()
     }
 
     /// Calls one function in a fresh instance.
     fn call<Params, Return>(
         &self,
-        loaded: &LoadedModule,
+        module: &LoadedModule,
         index: ComponentExportIndex,
         params: Params,
         max_output_bytes: u64,
@@ -314,14 +318,14 @@ impl Sandbox {
         store.set_hostcall_fuel(usize::try_from(hostcall_fuel).unwrap_or(usize::MAX));
         let run = |store: &mut Store<InstanceState>| {
             store.set_fuel(self.limits.fuel)?;
-            let instance = loaded.instance_pre.instantiate(&mut *store)?;
+            let instance = module.instance_pre.instantiate(&mut *store)?;
             let func = instance.get_typed_func::<Params, Return>(&mut *store, &index)?;
             func.call(&mut *store, params)
         };
         let result = run(&mut store);
         let remaining_fuel = store.get_fuel().unwrap_or(0);
         let consumed_fuel = self.limits.fuel.saturating_sub(remaining_fuel);
-        let counters = &loaded.counters;
+        let counters = &module.counters;
         counters.fuel.fetch_add(consumed_fuel, Ordering::Relaxed);
         counters.fuel_peak.fetch_max(consumed_fuel, Ordering::Relaxed);
         let memory_peak = store.data().memory_used as u64;
@@ -338,7 +342,8 @@ impl Sandbox {
                 memory_bytes: self.limits.memory_bytes,
                 output_bytes: max_output_bytes,
             };
-            classify(&error, store.data().memory_denied, &limits).with_panic_message(output.text())
+            classify_call_error(&error, store.data().memory_denied, &limits)
+                .with_panic_message(output.text())
         });
         output.append_to_thread_buffer();
         result
@@ -347,21 +352,21 @@ impl Sandbox {
     /// Merges `siblings`, in the given order, by calling the module's `fold` export.
     pub fn fold(
         &self,
-        loaded: &LoadedModule,
+        module: &LoadedModule,
         call: &CallContext<'_>,
         siblings: &[ModuleSibling],
     ) -> Result<MergeOutcome, CallError> {
         let actors: Vec<[u8; 16]> =
             siblings.iter().map(|sibling| sibling.dot.actor.to_bytes()).collect();
-        let lowered: Vec<abi::Sibling<'_>> = siblings
+        let wit_siblings: Vec<abi::Sibling<'_>> = siblings
             .iter()
             .zip(&actors)
             .map(|(sibling, actor)| abi::Sibling::new(sibling, actor))
             .collect();
         let (outcome,) = self.call::<abi::FoldParams<'_>, abi::FoldResult>(
-            loaded,
-            loaded.exports.fold,
-            (call.item(), &lowered),
+            module,
+            module.exports.fold,
+            (call.item(), &wit_siblings),
             call.max_output_bytes,
         )?;
         let outcome = outcome.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
@@ -375,29 +380,29 @@ impl Sandbox {
     /// if it is well-formed or the module has no `check` export.
     pub fn validate_operation(
         &self,
-        loaded: &LoadedModule,
+        module: &LoadedModule,
         operation: &[u8],
     ) -> Result<Option<String>, CallError> {
-        let exports = loaded.exports.data_type.as_ref();
+        let exports = module.exports.data_type.as_ref();
         let Some(strict) = exports.and_then(|exports| exports.strict) else {
             return Ok(None);
         };
         let params: abi::CheckParams<'_> = (operation,);
-        let (checked,) =
-            self.call::<_, abi::CheckResult>(loaded, strict.check, params, OUTPUT_OVERHEAD_BYTES)?;
-        Ok(checked.err().map(|reason| to_single_line(&reason)))
+        let (check_result,) =
+            self.call::<_, abi::CheckResult>(module, strict.check, params, OUTPUT_OVERHEAD_BYTES)?;
+        Ok(check_result.err().map(|reason| to_single_line(&reason)))
     }
 
     /// Applies an operation to a state. Fails with [`CallError::Rejected`] if the module rejects
     /// the operation.
     pub fn apply(
         &self,
-        loaded: &LoadedModule,
+        module: &LoadedModule,
         call: &CallContext<'_>,
         state: Option<&[u8]>,
         operation: &Operation,
     ) -> Result<Bytes, CallError> {
-        let exports = loaded.exports.data_type.as_ref();
+        let exports = module.exports.data_type.as_ref();
         let exports = exports.ok_or_else(not_a_data_type)?;
         let actor = operation.dot.actor.to_bytes();
         let dot = abi::Dot { actor: &actor, counter: operation.dot.counter };
@@ -405,23 +410,23 @@ impl Sandbox {
         let max_bytes = call.max_output_bytes;
         let (state,) = match (&operation.edit_base, exports.apply_once.zip(operation.operation_id))
         {
-            (Some(basis), _) => {
+            (Some(edit_base), _) => {
                 let edits_unsupported =
                     || CallError::Rejected("this module does not support edits".to_owned());
                 let index = exports.edit.ok_or_else(edits_unsupported)?;
-                let change = abi::ClientEdit::new(body, basis);
-                let params: abi::EditParams<'_> = (item, state, change, dot, written_at);
-                self.call::<_, abi::ApplyResult>(loaded, index, params, max_bytes)?
+                let edit = abi::ClientEdit::new(body, edit_base);
+                let params: abi::EditParams<'_> = (item, state, edit, dot, written_at);
+                self.call::<_, abi::ApplyResult>(module, index, params, max_bytes)?
             }
             (None, Some((index, name))) => {
-                let attempt = abi::IdempotentOperationMetadata { dot, written_at, name };
-                let params: abi::ApplyIdempotentParams<'_> = (item, state, body, attempt);
-                self.call::<_, abi::ApplyResult>(loaded, index, params, max_bytes)?
+                let metadata = abi::IdempotentOperationMetadata { dot, written_at, name };
+                let params: abi::ApplyIdempotentParams<'_> = (item, state, body, metadata);
+                self.call::<_, abi::ApplyResult>(module, index, params, max_bytes)?
             }
             _ => {
-                let event = abi::OperationMetadata { dot, written_at };
-                let params: abi::ApplyParams<'_> = (item, state, body, event);
-                self.call::<_, abi::ApplyResult>(loaded, exports.apply, params, max_bytes)?
+                let metadata = abi::OperationMetadata { dot, written_at };
+                let params: abi::ApplyParams<'_> = (item, state, body, metadata);
+                self.call::<_, abi::ApplyResult>(module, exports.apply, params, max_bytes)?
             }
         };
         let state = state.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
@@ -433,36 +438,36 @@ impl Sandbox {
     /// export the `meaning` interface.
     pub fn values_equal(
         &self,
-        loaded: &LoadedModule,
+        module: &LoadedModule,
         a: &[u8],
         b: &[u8],
     ) -> Result<bool, CallError> {
-        let Some(index) = loaded.exports.equal else {
+        let Some(index) = module.exports.equal else {
             return Ok(false);
         };
-        let (is_equal,) = self.call(loaded, index, (a, b), OUTPUT_OVERHEAD_BYTES)?;
+        let (is_equal,) = self.call(module, index, (a, b), OUTPUT_OVERHEAD_BYTES)?;
         Ok(is_equal)
     }
 
     /// Renders a data type's internal state as the value that clients read.
     pub fn render(
         &self,
-        loaded: &LoadedModule,
+        module: &LoadedModule,
         state: &[u8],
         max_output_bytes: u64,
     ) -> Result<RenderedView, CallError> {
-        let exports = loaded.exports.data_type.as_ref();
+        let exports = module.exports.data_type.as_ref();
         let index = exports.ok_or_else(not_a_data_type)?.render;
         let (view,) = self.call::<abi::RenderParams<'_>, abi::RenderResult>(
-            loaded,
+            module,
             index,
             (state,),
             max_output_bytes,
         )?;
         let view = view.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
         check_size(view.body.len(), max_output_bytes)?;
-        let fits = view.content_type.len() <= MAX_CONTENT_TYPE_BYTES;
-        if !fits || view.content_type.chars().any(char::is_control) {
+        let is_within_limit = view.content_type.len() <= MAX_CONTENT_TYPE_BYTES;
+        if !is_within_limit || view.content_type.chars().any(char::is_control) {
             return Err(CallError::Malformed(
                 "the view's content type is not a valid header value".to_owned(),
             ));
@@ -470,47 +475,48 @@ impl Sandbox {
         Ok(RenderedView { body: view.body.into(), content_type: view.content_type.into() })
     }
 
-    /// Generates sample values for the law check. Returns `None` if the module has no generator.
+    /// Generates sample values for property tests of the merge function. Returns `None` if the
+    /// module has no generator.
     pub fn samples(
         &self,
-        loaded: &LoadedModule,
+        module: &LoadedModule,
         seed: u64,
         count: u32,
     ) -> Result<Option<Vec<Vec<u8>>>, CallError> {
-        let index = loaded.exports.generate;
-        index.map(|index| self.generate(loaded, index, seed, count)).transpose()
+        let index = module.exports.generate;
+        index.map(|index| self.generate(module, index, seed, count)).transpose()
     }
 
-    /// Generates sample operations for the law check. Returns `None` if the module is not a data
-    /// type.
+    /// Generates sample operations for property tests of the merge function. Returns `None` if the
+    /// module is not a data type.
     pub fn sample_operations(
         &self,
-        loaded: &LoadedModule,
+        module: &LoadedModule,
         seed: u64,
         count: u32,
     ) -> Result<Option<Vec<Vec<u8>>>, CallError> {
-        let exports = loaded.exports.data_type.as_ref();
-        exports.map(|exports| self.generate(loaded, exports.operations, seed, count)).transpose()
+        let exports = module.exports.data_type.as_ref();
+        exports.map(|exports| self.generate(module, exports.operations, seed, count)).transpose()
     }
 
     fn generate(
         &self,
-        loaded: &LoadedModule,
+        module: &LoadedModule,
         index: ComponentExportIndex,
         seed: u64,
         count: u32,
     ) -> Result<Vec<Vec<u8>>, CallError> {
         let params: abi::GenerateParams = (seed, count);
         let (samples,) =
-            self.call::<_, abi::GenerateResult>(loaded, index, params, MAX_SAMPLES_BYTES)?;
+            self.call::<_, abi::GenerateResult>(module, index, params, MAX_SAMPLES_BYTES)?;
         Ok(samples)
     }
 
     /// Instantiates the module and calls `describe`. Benchmarks use this to measure the fixed
     /// overhead of a call.
-    pub fn describe(&self, loaded: &LoadedModule) -> Result<ModuleDescription, CallError> {
-        let index = loaded.exports.describe;
-        let result = self.call::<_, abi::DescribeResult>(loaded, index, (), OUTPUT_OVERHEAD_BYTES);
+    pub fn describe(&self, module: &LoadedModule) -> Result<ModuleDescription, CallError> {
+        let index = module.exports.describe;
+        let result = self.call::<_, abi::DescribeResult>(module, index, (), OUTPUT_OVERHEAD_BYTES);
         result.map(|(description,)| description)
     }
 }

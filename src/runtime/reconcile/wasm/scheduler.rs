@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_cluster::catalog::Digest;
 
-/// Maximum number of concurrent calls in the slow lane; further slow calls are aborted. They share
-/// the spare CPU time, so allowing more would only delay all of them.
+/// Maximum number of concurrent module calls in the slow (low-priority) lane; further slow calls
+/// are aborted. Slow calls share the spare CPU time, so allowing more would only delay each one.
 pub(super) const MAX_SLOW_CALLS: usize = 4;
 /// Maximum number of slow-lane calls per module, so that one module cannot fill the lane.
 const MAX_SLOW_CALLS_PER_MODULE: usize = 2;
@@ -30,7 +30,7 @@ const MAX_SLOW_CALLS_PER_MODULE: usize = 2;
 /// have one or two expensive items, whereas an infinite loop affects all of them.
 const MAX_SLOW_ITEMS: usize = 4;
 /// Maximum number of requests queued behind one module's slow calls. At several seconds per call,
-/// even this many outlast their clients' timeouts.
+/// clients would time out before a longer queue drained.
 pub(super) const MAX_DEFERRED_PER_MODULE: usize = 64;
 
 /// The module digest and item hash of a request.
@@ -42,7 +42,7 @@ pub(super) struct Scheduler<T> {
     /// The modules that have calls in the slow lane.
     slow_modules: BTreeMap<Digest, SlowModule<T>>,
     /// The total number of queued requests in both lanes.
-    queued: usize,
+    queued_count: usize,
     /// The maximum number of queued requests.
     capacity: usize,
     slow_calls: usize,
@@ -54,17 +54,17 @@ struct SlowModule<T> {
     /// Hashes of the items whose calls have exceeded the time slice since the module entered the
     /// slow lane.
     slow_items: BTreeSet<u64>,
-    deferred: VecDeque<(u64, T)>,
+    deferred_jobs: VecDeque<(u64, T)>,
 }
 
 impl<T> SlowModule<T> {
     fn new() -> Self {
-        SlowModule { running_calls: 0, slow_items: BTreeSet::new(), deferred: VecDeque::new() }
+        SlowModule { running_calls: 0, slow_items: BTreeSet::new(), deferred_jobs: VecDeque::new() }
     }
 
     /// Returns true if requests for `item` must queue behind the module's slow calls.
-    fn should_defer(&self, item: u64) -> bool {
-        self.slow_items.len() >= MAX_SLOW_ITEMS || self.slow_items.contains(&item)
+    fn should_defer(&self, item_hash: u64) -> bool {
+        self.slow_items.len() >= MAX_SLOW_ITEMS || self.slow_items.contains(&item_hash)
     }
 }
 
@@ -84,7 +84,7 @@ impl<T> Scheduler<T> {
         Scheduler {
             fast_lane: VecDeque::new(),
             slow_modules: BTreeMap::new(),
-            queued: 0,
+            queued_count: 0,
             capacity,
             slow_calls: 0,
         }
@@ -92,8 +92,8 @@ impl<T> Scheduler<T> {
 
     /// Returns the number of queued requests.
     #[cfg(test)]
-    pub fn queued(&self) -> usize {
-        self.queued
+    pub fn queued_count(&self) -> usize {
+        self.queued_count
     }
 
     /// Returns the number of calls running in the slow lane.
@@ -103,31 +103,31 @@ impl<T> Scheduler<T> {
 
     /// Enqueues a request. Returns it as the error if its queue is full.
     pub fn push(&mut self, key: JobKey, job: T) -> Result<(), T> {
-        if self.queued >= self.capacity {
+        if self.queued_count >= self.capacity {
             return Err(job);
         }
-        let (digest, item) = key;
+        let (digest, item_hash) = key;
         match self.slow_modules.get_mut(&digest) {
-            Some(slow) if slow.should_defer(item) => {
-                if slow.deferred.len() >= MAX_DEFERRED_PER_MODULE {
+            Some(slow_module) if slow_module.should_defer(item_hash) => {
+                if slow_module.deferred_jobs.len() >= MAX_DEFERRED_PER_MODULE {
                     return Err(job);
                 }
-                slow.deferred.push_back((item, job));
+                slow_module.deferred_jobs.push_back((item_hash, job));
             }
             _ => self.fast_lane.push_back((key, job)),
         }
-        self.queued += 1;
+        self.queued_count += 1;
         Ok(())
     }
 
-    /// Requeues an aborted request behind its module's slow calls. Returns it as the error if the
-    /// module has none or its queue is full.
-    pub fn requeue(&mut self, (digest, item): JobKey, job: T) -> Result<(), T> {
+    /// Requeues an aborted job behind its module's slow calls. Returns `Err(job)` if the module has
+    /// no slow call running or the module's queue is full.
+    pub fn requeue(&mut self, (digest, item_hash): JobKey, job: T) -> Result<(), T> {
         match self.slow_modules.get_mut(&digest) {
-            Some(slow) if slow.deferred.len() < MAX_DEFERRED_PER_MODULE => {
-                slow.slow_items.insert(item);
-                slow.deferred.push_back((item, job));
-                self.queued += 1;
+            Some(slow_module) if slow_module.deferred_jobs.len() < MAX_DEFERRED_PER_MODULE => {
+                slow_module.slow_items.insert(item_hash);
+                slow_module.deferred_jobs.push_back((item_hash, job));
+                self.queued_count += 1;
                 Ok(())
             }
             _ => Err(job),
@@ -137,34 +137,34 @@ impl<T> Scheduler<T> {
     /// Dequeues the next fast-lane request, or returns `None` if there is none.
     pub fn pop(&mut self) -> Option<(JobKey, T)> {
         let next = self.fast_lane.pop_front()?;
-        self.queued -= 1;
+        self.queued_count -= 1;
         Some(next)
     }
 
     /// Demotes or aborts a call that has exceeded its time slice. Demotion also moves queued
     /// requests for the same item, or for the entire module, to the slow lane.
-    pub fn on_overrun(&mut self, (digest, item): JobKey) -> OverrunDecision<T> {
-        let slow = self.slow_modules.get(&digest);
-        let module_calls = slow.map_or(0, |slow| slow.running_calls);
+    pub fn on_overrun(&mut self, (digest, item_hash): JobKey) -> OverrunDecision<T> {
+        let slow_module = self.slow_modules.get(&digest);
+        let module_calls = slow_module.map_or(0, |slow_module| slow_module.running_calls);
         if self.slow_calls >= MAX_SLOW_CALLS || module_calls >= MAX_SLOW_CALLS_PER_MODULE {
             return OverrunDecision::Abort;
         }
         self.slow_calls += 1;
-        let slow = self.slow_modules.entry(digest).or_insert_with(SlowModule::new);
-        slow.running_calls += 1;
-        slow.slow_items.insert(item);
-        let mut excess = Vec::new();
-        for ((other, item), job) in std::mem::take(&mut self.fast_lane) {
-            if other != digest || !slow.should_defer(item) {
-                self.fast_lane.push_back(((other, item), job));
-            } else if slow.deferred.len() < MAX_DEFERRED_PER_MODULE {
-                slow.deferred.push_back((item, job));
+        let slow_module = self.slow_modules.entry(digest).or_insert_with(SlowModule::new);
+        slow_module.running_calls += 1;
+        slow_module.slow_items.insert(item_hash);
+        let mut overflow_jobs = Vec::new();
+        for ((job_digest, item_hash), job) in std::mem::take(&mut self.fast_lane) {
+            if job_digest != digest || !slow_module.should_defer(item_hash) {
+                self.fast_lane.push_back(((job_digest, item_hash), job));
+            } else if slow_module.deferred_jobs.len() < MAX_DEFERRED_PER_MODULE {
+                slow_module.deferred_jobs.push_back((item_hash, job));
             } else {
-                self.queued -= 1;
-                excess.push(job);
+                self.queued_count -= 1;
+                overflow_jobs.push(job);
             }
         }
-        OverrunDecision::Demote(excess)
+        OverrunDecision::Demote(overflow_jobs)
     }
 
     /// Records that a slow-lane call has finished. Returns the thread's next request, or `None` if
@@ -174,25 +174,25 @@ impl<T> Scheduler<T> {
         digest: Digest,
         within_time_slice: bool,
     ) -> Option<(JobKey, T)> {
-        let slow = self
+        let slow_module = self
             .slow_modules
             .get_mut(&digest)
             .expect("a module with a running slow call has an entry");
         if !within_time_slice
-            && slow.running_calls == 1
-            && let Some((item, job)) = slow.deferred.pop_front()
+            && slow_module.running_calls == 1
+            && let Some((item_hash, job)) = slow_module.deferred_jobs.pop_front()
         {
-            self.queued -= 1;
-            return Some(((digest, item), job));
+            self.queued_count -= 1;
+            return Some(((digest, item_hash), job));
         }
-        slow.running_calls -= 1;
+        slow_module.running_calls -= 1;
         self.slow_calls -= 1;
-        if slow.running_calls == 0
-            && let Some(slow) = self.slow_modules.remove(&digest)
+        if slow_module.running_calls == 0
+            && let Some(slow_module) = self.slow_modules.remove(&digest)
         {
             // Deferred requests have waited longest, so they go to the front of the fast lane.
-            for (item, job) in slow.deferred.into_iter().rev() {
-                self.fast_lane.push_front(((digest, item), job));
+            for (item_hash, job) in slow_module.deferred_jobs.into_iter().rev() {
+                self.fast_lane.push_front(((digest, item_hash), job));
             }
         }
         None
@@ -200,11 +200,11 @@ impl<T> Scheduler<T> {
 
     /// Removes and returns all waiting requests.
     pub fn drain(&mut self) -> Vec<T> {
-        self.queued = 0;
+        self.queued_count = 0;
         let fast_lane = std::mem::take(&mut self.fast_lane).into_iter();
         let mut jobs: Vec<T> = fast_lane.map(|(_, job)| job).collect();
-        for slow in self.slow_modules.values_mut() {
-            jobs.extend(slow.deferred.drain(..).map(|(_, job)| job));
+        for slow_module in self.slow_modules.values_mut() {
+            jobs.extend(slow_module.deferred_jobs.drain(..).map(|(_, job)| job));
         }
         jobs
     }
@@ -222,60 +222,68 @@ mod tests {
     #[track_caller]
     fn expect_demoted(scheduler: &mut Scheduler<usize>, key: JobKey) -> Vec<usize> {
         match scheduler.on_overrun(key) {
-            OverrunDecision::Demote(excess) => excess,
+            OverrunDecision::Demote(overflow_jobs) => overflow_jobs,
             OverrunDecision::Abort => panic!("expected a demotion, but the call was aborted"),
         }
     }
 
     #[test]
     fn slow_item_delays_only_its_own_requests() {
-        let (good, bad) = (digest("good"), digest("bad"));
+        let (fast_module, slow_module) = (digest("good"), digest("bad"));
         let mut scheduler = Scheduler::new(10);
         for job in 0..2 {
-            scheduler.push((bad, 7), job).expect("queued");
-            scheduler.push((good, 7), 10 + job).expect("queued");
+            scheduler.push((slow_module, 7), job).expect("queued");
+            scheduler.push((fast_module, 7), 10 + job).expect("queued");
         }
-        scheduler.push((bad, 8), 20).expect("queued");
-        assert_eq!(scheduler.pop(), Some(((bad, 7), 0)));
-        assert_eq!(expect_demoted(&mut scheduler, (bad, 7)), [] as [usize; 0]);
-        scheduler.push((bad, 7), 2).expect("queued");
-        scheduler.push((bad, 9), 21).expect("queued");
+        scheduler.push((slow_module, 8), 20).expect("queued");
+        assert_eq!(scheduler.pop(), Some(((slow_module, 7), 0)));
+        assert_eq!(expect_demoted(&mut scheduler, (slow_module, 7)), [] as [usize; 0]);
+        scheduler.push((slow_module, 7), 2).expect("queued");
+        scheduler.push((slow_module, 9), 21).expect("queued");
         let fast_lane: Vec<usize> =
             std::iter::from_fn(|| scheduler.pop()).map(|(_, job)| job).collect();
         assert_eq!(fast_lane, [10, 11, 20, 21], "requests for the slow item are deferred");
-        assert_eq!((scheduler.queued(), scheduler.slow_calls()), (2, 1));
-        let next = scheduler.next_slow_job(bad, false);
-        assert_eq!(next, Some(((bad, 7), 1)), "one after the other");
+        assert_eq!((scheduler.queued_count(), scheduler.slow_calls()), (2, 1));
+        let next = scheduler.next_slow_job(slow_module, false);
+        assert_eq!(next, Some(((slow_module, 7), 1)), "one after the other");
         // The last call finished within its time slice, so the item returns to the fast lane.
-        assert_eq!(scheduler.next_slow_job(bad, true), None);
+        assert_eq!(scheduler.next_slow_job(slow_module, true), None);
         assert_eq!(scheduler.slow_calls(), 0);
-        assert_eq!(scheduler.pop(), Some(((bad, 7), 2)));
-        assert_eq!(scheduler.queued(), 0);
+        assert_eq!(scheduler.pop(), Some(((slow_module, 7), 2)));
+        assert_eq!(scheduler.queued_count(), 0);
     }
 
     #[test]
     fn module_with_many_slow_items_is_demoted_entirely() {
-        let bad = digest("bad");
+        let slow_module = digest("bad");
         let mut scheduler = Scheduler::new(100);
-        assert!(expect_demoted(&mut scheduler, (bad, 0)).is_empty());
-        assert!(expect_demoted(&mut scheduler, (bad, 1)).is_empty());
-        for item in 2..MAX_SLOW_ITEMS as u64 {
+        assert!(expect_demoted(&mut scheduler, (slow_module, 0)).is_empty());
+        assert!(expect_demoted(&mut scheduler, (slow_module, 1)).is_empty());
+        for item_hash in 2..MAX_SLOW_ITEMS as u64 {
             // The per-module limit on slow calls is reached, so this call is aborted and requeued.
-            assert_eq!(scheduler.on_overrun((bad, item)), OverrunDecision::Abort);
-            scheduler.requeue((bad, item), item as usize).expect("it waits");
+            assert_eq!(scheduler.on_overrun((slow_module, item_hash)), OverrunDecision::Abort);
+            scheduler.requeue((slow_module, item_hash), item_hash as usize).expect("it waits");
         }
-        scheduler.push((bad, 99), 99).expect("queued");
+        scheduler.push((slow_module, 99), 99).expect("queued");
         assert_eq!(scheduler.pop(), None, "all of its requests are held");
         assert_eq!(
-            scheduler.next_slow_job(bad, false),
+            scheduler.next_slow_job(slow_module, false),
             None,
             "the other slow call is still running"
         );
-        assert_eq!(scheduler.next_slow_job(bad, false), Some(((bad, 2), 2)));
-        assert_eq!(scheduler.next_slow_job(bad, true), None, "the module returns to the fast lane");
-        assert_eq!(scheduler.pop(), Some(((bad, 3), 3)));
-        assert_eq!(scheduler.pop(), Some(((bad, 99), 99)));
-        assert_eq!(scheduler.requeue((bad, 3), 3), Err(3), "there is no slow call to queue behind");
+        assert_eq!(scheduler.next_slow_job(slow_module, false), Some(((slow_module, 2), 2)));
+        assert_eq!(
+            scheduler.next_slow_job(slow_module, true),
+            None,
+            "the module returns to the fast lane"
+        );
+        assert_eq!(scheduler.pop(), Some(((slow_module, 3), 3)));
+        assert_eq!(scheduler.pop(), Some(((slow_module, 99), 99)));
+        assert_eq!(
+            scheduler.requeue((slow_module, 3), 3),
+            Err(3),
+            "there is no slow call to queue behind"
+        );
     }
 
     #[test]
@@ -286,23 +294,23 @@ mod tests {
         }
         assert_eq!(scheduler.on_overrun((digest("one more"), 0)), OverrunDecision::Abort);
 
-        let slow = digest("0");
+        let slow_module = digest("0");
         for job in 0..MAX_DEFERRED_PER_MODULE {
-            scheduler.push((slow, 0), job).expect("queued");
+            scheduler.push((slow_module, 0), job).expect("queued");
         }
-        assert_eq!(scheduler.push((slow, 0), 7), Err(7));
+        assert_eq!(scheduler.push((slow_module, 0), 7), Err(7));
 
         // Demotion also enforces the per-module bound on requests already queued in the fast lane.
         let mut scheduler = Scheduler::new(MAX_DEFERRED_PER_MODULE + 3);
         for job in 0..MAX_DEFERRED_PER_MODULE + 3 {
-            scheduler.push((slow, 0), job).expect("queued");
+            scheduler.push((slow_module, 0), job).expect("queued");
         }
         assert_eq!(scheduler.push((digest("other"), 0), 7), Err(7));
         scheduler.pop();
-        let excess = expect_demoted(&mut scheduler, (slow, 0));
-        assert_eq!(excess, [MAX_DEFERRED_PER_MODULE + 1, MAX_DEFERRED_PER_MODULE + 2]);
-        assert_eq!(scheduler.queued(), MAX_DEFERRED_PER_MODULE);
+        let overflow_jobs = expect_demoted(&mut scheduler, (slow_module, 0));
+        assert_eq!(overflow_jobs, [MAX_DEFERRED_PER_MODULE + 1, MAX_DEFERRED_PER_MODULE + 2]);
+        assert_eq!(scheduler.queued_count(), MAX_DEFERRED_PER_MODULE);
         assert_eq!(scheduler.drain().len(), MAX_DEFERRED_PER_MODULE);
-        assert_eq!(scheduler.queued(), 0);
+        assert_eq!(scheduler.queued_count(), 0);
     }
 }

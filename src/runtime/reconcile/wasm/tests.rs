@@ -93,7 +93,7 @@ fn submit_and_wait(workers: &WorkerPool, request: ModuleRequest) -> ModuleRespon
 
 #[test]
 fn response_reports_fuel_consumed() {
-    let workers = workers(&[MISBEHAVING_MODULE]);
+    let workers = start_worker_pool(&[MISBEHAVING_MODULE]);
     let fuel = |text: &'static str| {
         let siblings = vec![sibling(Some(text), 1, 1, 1), sibling(Some("x"), 1, 2, 1)];
         let (tx, rx) = mpsc::channel();
@@ -101,14 +101,14 @@ fn response_reports_fuel_consumed() {
         workers.submit(request(MISBEHAVING_MODULE, siblings), Box::new(callback));
         rx.recv().expect("a response")
     };
-    let short = fuel("a");
-    assert!(short > 0);
-    assert_eq!(fuel("a"), short, "fuel does not depend on what ran before");
-    assert!(fuel("a longer value burns more, since its bytes are copied") > short);
+    let short_value_fuel = fuel("a");
+    assert!(short_value_fuel > 0);
+    assert_eq!(fuel("a"), short_value_fuel, "fuel does not depend on what ran before");
+    assert!(fuel("a longer value burns more, since its bytes are copied") > short_value_fuel);
     assert!(fuel("spin") >= workers.sandbox().limits().fuel, "an infinite loop consumes all fuel");
 }
 
-fn workers(modules: &[&[u8]]) -> WorkerPool {
+fn start_worker_pool(modules: &[&[u8]]) -> WorkerPool {
     let sandbox = Arc::new(sandbox());
     for module in modules {
         sandbox.load(module).expect("a module");
@@ -130,7 +130,8 @@ fn failed(reason: &str) -> ModuleResponse {
     ModuleResponse::Failed(reason.to_owned())
 }
 
-/// Runs under both memory strategies, which must be indistinguishable to modules and callers.
+/// Tests both pooled and on-demand WASM memory allocation, which must behave identically for
+/// modules and callers.
 #[test]
 fn module_failure_affects_only_its_own_request() {
     for strategy in [MemoryStrategy::Pooled, MemoryStrategy::OnDemand] {
@@ -156,13 +157,13 @@ fn assert_all_failure_modes(workers: &WorkerPool) {
     assert_eq!(run_misbehaving(workers, "fine"), success("finex"));
 
     let stats = workers.sandbox().stats()[&Digest::of(MISBEHAVING_MODULE)];
-    assert_eq!((stats.folds, stats.failures, stats.rejections), (8, 5, 1));
+    assert_eq!((stats.calls, stats.failures, stats.rejections), (8, 5, 1));
     assert!(stats.fuel > 50_000_000, "the spin alone burns as much");
 }
 
 #[test]
 fn output_just_over_limit_is_rejection_not_failure() {
-    let workers = workers(&[MISBEHAVING_MODULE]);
+    let workers = start_worker_pool(&[MISBEHAVING_MODULE]);
     let siblings = vec![sibling(Some("abc"), 1, 1, 1), sibling(Some("de"), 1, 2, 1)];
     let mut module_request = request(MISBEHAVING_MODULE, siblings);
     module_request.max_output_bytes = 5;
@@ -209,7 +210,7 @@ fn epoch_ticker_parks_when_idle_and_resumes_on_call() {
 
 #[test]
 fn module_state_does_not_persist_between_calls() {
-    let workers = workers(&[MISBEHAVING_MODULE]);
+    let workers = start_worker_pool(&[MISBEHAVING_MODULE]);
     for _ in 0..20 {
         assert_eq!(run_misbehaving(&workers, "remember"), success("0"));
     }
@@ -217,7 +218,7 @@ fn module_state_does_not_persist_between_calls() {
 
 #[test]
 fn merge_is_skipped_for_zero_or_one_sibling() {
-    let workers = workers(&[MISBEHAVING_MODULE]);
+    let workers = start_worker_pool(&[MISBEHAVING_MODULE]);
     let one = vec![sibling(Some("trap"), 1, 1, 1)];
     assert_eq!(submit_and_wait(&workers, request(MISBEHAVING_MODULE, one)), success("trap"));
     let empty_response = ModuleResponse::Done { value: None, view: None };
@@ -228,7 +229,7 @@ fn merge_is_skipped_for_zero_or_one_sibling() {
 
 #[test]
 fn core_module_is_wrapped_in_component_on_load() {
-    let workers = workers(&[MISBEHAVING_CORE_MODULE]);
+    let workers = start_worker_pool(&[MISBEHAVING_CORE_MODULE]);
     let siblings = vec![sibling(Some("a"), 1, 1, 1), sibling(Some("b"), 1, 2, 1)];
     assert_eq!(
         submit_and_wait(&workers, request(MISBEHAVING_CORE_MODULE, siblings)),
@@ -268,7 +269,7 @@ fn invalid_binary_is_rejected_with_reason() {
 
 #[test]
 fn request_for_unloaded_module_returns_missing() {
-    let workers = workers(&[]);
+    let workers = start_worker_pool(&[]);
     assert_eq!(run_misbehaving(&workers, "fine"), ModuleResponse::Missing);
 }
 
@@ -284,10 +285,10 @@ fn full_queue_rejects_immediately_and_close_completes_pending() {
     };
     // Block the only worker thread inside the first request's callback.
     let (entered_tx, entered_rx) = mpsc::channel();
-    let (release, released) = mpsc::channel::<()>();
+    let (unblock_tx, unblock_rx) = mpsc::channel::<()>();
     submit(Box::new(move |_, _| {
         entered_tx.send(()).expect("the test waits");
-        released.recv().expect("the test releases");
+        unblock_rx.recv().expect("the test releases");
     }));
     entered_rx.recv().expect("the thread came");
     let (tx, rx) = mpsc::channel();
@@ -296,16 +297,17 @@ fn full_queue_rejects_immediately_and_close_completes_pending() {
         submit(Box::new(move |reply, _| tx.send(reply).expect("the test waits")));
     }
     assert_eq!(rx.recv().expect("at once"), ModuleResponse::Overloaded);
-    assert_eq!((workers.queue_depth(), workers.rejected()), (2, 1));
-    release.send(()).expect("the thread waits");
+    assert_eq!((workers.queue_depth(), workers.rejected_count()), (2, 1));
+    unblock_tx.send(()).expect("the thread waits");
     workers.close();
     // Each queued request got exactly one response: a result, or a rejection due to shutdown.
     let remaining: Vec<ModuleResponse> = rx.try_iter().collect();
     assert_eq!(remaining.len(), 2);
     let allowed = [ModuleResponse::Overloaded, success("ab")];
     assert!(remaining.iter().all(|reply| allowed.contains(reply)), "{remaining:?}");
-    let late = super::tests::submit_and_wait(&workers, request(MISBEHAVING_MODULE, vec![]));
-    assert_eq!(late, ModuleResponse::Overloaded);
+    let response_after_close =
+        super::tests::submit_and_wait(&workers, request(MISBEHAVING_MODULE, vec![]));
+    assert_eq!(response_after_close, ModuleResponse::Overloaded);
 }
 
 #[test]
@@ -321,24 +323,24 @@ fn code_cache_is_reused_and_recompiled_when_corrupt() {
     let [file] = &files()[..] else {
         panic!("one file: {:?}", files());
     };
-    let good = std::fs::read(file).expect("compiled code");
+    let valid_code = std::fs::read(file).expect("compiled code");
 
     // A recompilation would rewrite the file and change its modification time.
-    let before = std::fs::metadata(file).expect("a file").modified().expect("a time");
+    let mtime_before = std::fs::metadata(file).expect("a file").modified().expect("a time");
     open().load(MISBEHAVING_MODULE).expect("from the cache");
-    let after = std::fs::metadata(file).expect("a file").modified().expect("a time");
-    assert_eq!(before, after, "a hit writes nothing");
+    let mtime_after = std::fs::metadata(file).expect("a file").modified().expect("a time");
+    assert_eq!(mtime_before, mtime_after, "a hit writes nothing");
 
-    for offset in [0, 20, 41, good.len() / 2, good.len() - 1] {
-        let mut bad = good.clone();
-        bad[offset] ^= 1;
-        std::fs::write(file, &bad).expect("damaged");
+    for offset in [0, 20, 41, valid_code.len() / 2, valid_code.len() - 1] {
+        let mut corrupt_code = valid_code.clone();
+        corrupt_code[offset] ^= 1;
+        std::fs::write(file, &corrupt_code).expect("damaged");
         open().load(MISBEHAVING_MODULE).expect("compiled again");
-        assert_eq!(std::fs::read(file).expect("compiled code"), good, "byte {offset}");
+        assert_eq!(std::fs::read(file).expect("compiled code"), valid_code, "byte {offset}");
     }
-    std::fs::write(file, &good[..good.len() / 2]).expect("cut short");
+    std::fs::write(file, &valid_code[..valid_code.len() / 2]).expect("cut short");
     open().load(MISBEHAVING_MODULE).expect("compiled again");
-    assert_eq!(std::fs::read(file).expect("compiled code"), good);
+    assert_eq!(std::fs::read(file).expect("compiled code"), valid_code);
 
     #[cfg(unix)]
     {
@@ -359,7 +361,7 @@ fn code_cache_is_reused_and_recompiled_when_corrupt() {
 #[test]
 fn lww_picks_latest_timestamp_then_greatest_dot() {
     let lww = built_in("lww");
-    let workers = workers(&[lww]);
+    let workers = start_worker_pool(&[lww]);
     let fold = |siblings: Vec<ModuleSibling>| submit_and_wait(&workers, request(lww, siblings));
     let old = sibling(Some("old"), 1, 9, 9);
     let new = sibling(Some("new"), 2, 1, 1);
@@ -374,7 +376,7 @@ fn lww_picks_latest_timestamp_then_greatest_dot() {
 #[test]
 fn cart_union_keeps_max_quantity_per_product() {
     let cart = built_in("cart-union");
-    let workers = workers(&[cart]);
+    let workers = start_worker_pool(&[cart]);
     let siblings = vec![
         sibling(Some(r#"{"pear":1,"apple":2}"#), 1, 1, 1),
         sibling(Some(r#"{"apple":5}"#), 1, 2, 1),
@@ -407,7 +409,7 @@ fn apply_operation(
     }
 }
 
-fn state(bytes: &Bytes, counter: u64, actor: u64) -> ModuleSibling {
+fn state_sibling(bytes: &Bytes, counter: u64, actor: u64) -> ModuleSibling {
     let mut state = sibling(None, counter, actor, counter);
     state.version.value = Some(bytes.clone());
     state
@@ -416,7 +418,7 @@ fn state(bytes: &Bytes, counter: u64, actor: u64) -> ModuleSibling {
 #[test]
 fn or_cart_merges_applies_and_renders_in_one_request() {
     let cart = built_in("or-cart");
-    let workers = workers(&[cart]);
+    let workers = start_worker_pool(&[cart]);
     let (state_a, view) =
         apply_operation(&workers, cart, vec![], operation(r#"{"add":"apple","quantity":2}"#, 1));
     assert_eq!(&view.body[..], br#"{"apple":2}"#);
@@ -429,7 +431,7 @@ fn or_cart_merges_applies_and_renders_in_one_request() {
     let (_, view) = apply_operation(
         &workers,
         cart,
-        vec![state(&state_a, 1, 1), state(&state_b, 1, 2)],
+        vec![state_sibling(&state_a, 1, 1), state_sibling(&state_b, 1, 2)],
         operation(r#"{"remove":"apple"}"#, 2),
     );
     assert_eq!(&view.body[..], br#"{"pear":1}"#);
@@ -443,13 +445,14 @@ fn or_cart_merges_applies_and_renders_in_one_request() {
 #[test]
 fn pn_counter_merges_concurrent_updates() {
     let counter = built_in("pn-counter");
-    let workers = workers(&[counter]);
+    let workers = start_worker_pool(&[counter]);
     let (state_a, view) = apply_operation(&workers, counter, vec![], operation(r#"{"add":5}"#, 1));
     assert_eq!(&view.body[..], b"5");
     let mut concurrent_op = operation(r#"{"add":-7}"#, 1);
     concurrent_op.dot.actor.node = NodeId(2);
     let (state_b, _) = apply_operation(&workers, counter, vec![], concurrent_op);
-    let mut module_request = request(counter, vec![state(&state_a, 1, 1), state(&state_b, 1, 2)]);
+    let mut module_request =
+        request(counter, vec![state_sibling(&state_a, 1, 1), state_sibling(&state_b, 1, 2)]);
     module_request.render = true;
     let ModuleResponse::Done { view, .. } = submit_and_wait(&workers, module_request) else {
         panic!("no view");
@@ -459,7 +462,7 @@ fn pn_counter_merges_concurrent_updates() {
 
 #[test]
 fn plain_reconciler_has_no_operations_or_view() {
-    let workers = workers(&[MISBEHAVING_MODULE]);
+    let workers = start_worker_pool(&[MISBEHAVING_MODULE]);
     let mut module_request = request(MISBEHAVING_MODULE, vec![sibling(Some("a"), 1, 1, 1)]);
     module_request.render = true;
     assert_eq!(submit_and_wait(&workers, module_request.clone()), success("a"));

@@ -48,9 +48,9 @@ pub(super) fn embed_wit_types(module: &[u8]) -> anyhow::Result<Cow<'_, [u8]>> {
         &format!("{RECONCILER_WIT}\nworld exported {{{exports} }}\n"),
     )?;
     let world = resolve.select_world(&[package], Some("exported"))?;
-    let mut typed = module.to_vec();
-    embed_component_metadata(&mut typed, &resolve, world, StringEncoding::UTF8)?;
-    Ok(Cow::Owned(typed))
+    let mut typed_module = module.to_vec();
+    embed_component_metadata(&mut typed_module, &resolve, world, StringEncoding::UTF8)?;
+    Ok(Cow::Owned(typed_module))
 }
 
 /// Returns the kinfold interfaces from which `module` exports functions, or an empty list if it
@@ -124,8 +124,8 @@ mod tests {
     #[test]
     fn existing_type_metadata_is_unchanged() {
         for module in [MISBEHAVE_CORE, b"\0asm\x01\0\0\0"] {
-            let typed = embed_wit_types(module).expect("readable");
-            assert!(matches!(typed, Cow::Borrowed(bytes) if bytes == module));
+            let typed_module = embed_wit_types(module).expect("readable");
+            assert!(matches!(typed_module, Cow::Borrowed(bytes) if bytes == module));
         }
     }
 

@@ -22,8 +22,8 @@ use super::sandbox::{CallContext, Sandbox, SandboxError, thread_fuel_consumed};
 use super::scheduler::{JobKey, OverrunDecision, Scheduler};
 use crate::{ModuleCallback, ModuleRunner, cancellation, extra_validation, single_flight};
 
-/// Maximum time that a request may queue in the slow lane. After that, its client has timed out, so
-/// the request is rejected.
+/// Maximum time that a request may queue in the slow (low-priority) lane. Older requests are
+/// rejected, because their clients have timed out.
 const MAX_SLOW_LANE_WAIT_MS: u64 = 10_000;
 /// Niceness of slow-lane threads. Under contention they get about 1/30 of a core (Linux weight 36
 /// against 1,024), enough that they do not hold locks for long.
@@ -32,22 +32,22 @@ const SLOW_LANE_NICENESS: i32 = 15;
 
 /// A pool of threads that execute module requests from a bounded queue.
 pub struct WorkerPool {
-    shared: Arc<Shared>,
+    shared: Arc<PoolState>,
 }
 
-struct Shared {
+struct PoolState {
     sandbox: Arc<Sandbox>,
-    queue: Mutex<Queue>,
-    wake: Condvar,
-    rejected: AtomicU64,
+    queue: Mutex<JobQueue>,
+    work_available: Condvar,
+    rejected_count: AtomicU64,
     clock: SystemClock,
     /// Join handles of all worker threads that may still be running.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-struct Queue {
+struct JobQueue {
     scheduler: Scheduler<Job>,
-    closed: bool,
+    is_closed: bool,
 }
 
 struct Job {
@@ -59,10 +59,10 @@ struct Job {
 
 /// A worker thread's scheduling state for its current request.
 struct WorkerState {
-    shared: Arc<Shared>,
+    shared: Arc<PoolState>,
     /// The module and item of the current call.
     key: JobKey,
-    /// Whether the thread has been demoted to the slow lane. Demotion is permanent.
+    /// Whether the thread has been permanently demoted to the slow (low-priority) lane.
     is_slow: bool,
     /// Whether a call for the current request has exceeded its time slice.
     has_overrun: bool,
@@ -78,7 +78,8 @@ thread_local! {
 /// be aborted.
 pub(super) fn on_time_slice_expired() -> bool {
     WORKER_STATE.with_borrow_mut(|worker| match worker {
-        // Not a worker thread: law checks and dry runs continue unless they are cancelled.
+        // Outside the worker pool (merge property tests and dry runs), let the call continue unless
+        // it has been cancelled.
         None => !cancellation::is_cancelled(),
         Some(worker) => worker.on_time_slice_expired(),
     })
@@ -87,18 +88,19 @@ pub(super) fn on_time_slice_expired() -> bool {
 impl WorkerState {
     fn on_time_slice_expired(&mut self) -> bool {
         self.has_overrun = true;
-        if self.shared.queue().closed {
+        if self.shared.queue().is_closed {
             return false;
         }
         if self.is_slow {
             return true;
         }
-        let OverrunDecision::Demote(excess) = self.shared.queue().scheduler.on_overrun(self.key)
+        let OverrunDecision::Demote(overflow_jobs) =
+            self.shared.queue().scheduler.on_overrun(self.key)
         else {
             self.slow_lane_was_full = true;
             return false;
         };
-        for job in excess {
+        for job in overflow_jobs {
             self.shared.reject(job.callback);
         }
         if let Err(error) = start_thread(&self.shared) {
@@ -123,8 +125,8 @@ fn lower_thread_priority() {
     }
 }
 
-impl Shared {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+impl PoolState {
+    fn queue(&self) -> MutexGuard<'_, JobQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -133,27 +135,27 @@ impl Shared {
     }
 
     /// Blocks until a fast-lane request is available. Returns `None` on shutdown.
-    fn next(&self) -> Option<Job> {
+    fn next_job(&self) -> Option<Job> {
         let mut queue = self.queue();
         loop {
-            if queue.closed {
+            if queue.is_closed {
                 return None;
             }
             if let Some((_, job)) = queue.scheduler.pop() {
                 return Some(job);
             }
-            queue = self.wake.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            queue = self.work_available.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
     fn reject(&self, callback: ModuleCallback) {
-        self.rejected.fetch_add(1, Ordering::Relaxed);
+        self.rejected_count.fetch_add(1, Ordering::Relaxed);
         callback(ModuleResponse::Overloaded, 0);
     }
 }
 
 /// Spawns a fast-lane worker thread.
-fn start_thread(shared: &Arc<Shared>) -> Result<(), SandboxError> {
+fn start_thread(shared: &Arc<PoolState>) -> Result<(), SandboxError> {
     let mut threads = shared.threads();
     threads.retain(|thread| !thread.is_finished());
     let thread_shared = shared.clone();
@@ -167,22 +169,22 @@ fn start_thread(shared: &Arc<Shared>) -> Result<(), SandboxError> {
 
 /// Runs fast-lane requests until shutdown or until this thread is demoted. A demoted thread runs
 /// its module's deferred requests and then exits.
-fn worker_loop(shared: &Arc<Shared>) {
-    while let Some(job) = shared.next() {
+fn worker_loop(shared: &Arc<PoolState>) {
+    while let Some(job) = shared.next_job() {
         let digest = job.key.0;
         let mut worker = run_job(shared, job, false);
         while worker.is_slow {
-            let next = {
+            let next_job = {
                 let mut queue = shared.queue();
-                if queue.closed {
+                if queue.is_closed {
                     return;
                 }
                 queue.scheduler.next_slow_job(digest, !worker.has_overrun)
             };
             let now_ms = shared.clock.now().monotonic_ms;
             // Wake the workers, because deferred requests may have returned to the fast lane.
-            shared.wake.notify_all();
-            match next {
+            shared.work_available.notify_all();
+            match next_job {
                 None => return,
                 Some((_, job))
                     if now_ms.saturating_sub(job.enqueued_at_ms) > MAX_SLOW_LANE_WAIT_MS =>
@@ -197,7 +199,7 @@ fn worker_loop(shared: &Arc<Shared>) {
 }
 
 /// Runs one request and sends its response, or requeues it. Returns the worker's resulting state.
-fn run_job(shared: &Arc<Shared>, job: Job, is_slow: bool) -> WorkerState {
+fn run_job(shared: &Arc<PoolState>, job: Job, is_slow: bool) -> WorkerState {
     WORKER_STATE.set(Some(WorkerState {
         shared: shared.clone(),
         key: job.key,
@@ -214,7 +216,7 @@ fn run_job(shared: &Arc<Shared>, job: Job, is_slow: bool) -> WorkerState {
         // The slow lane was full, so retry the request after the module's other slow calls.
         let mut queue = shared.queue();
         job = match job.take() {
-            Some(job) if !queue.closed => queue.scheduler.requeue(job.key, job).err(),
+            Some(job) if !queue.is_closed => queue.scheduler.requeue(job.key, job).err(),
             job => job,
         };
     }
@@ -227,19 +229,19 @@ fn run_job(shared: &Arc<Shared>, job: Job, is_slow: bool) -> WorkerState {
 impl WorkerPool {
     /// Starts the number of worker threads configured in the sandbox's limits.
     pub fn start(sandbox: Arc<Sandbox>) -> Result<Self, SandboxError> {
-        let count = sandbox.limits().worker_count();
+        let worker_count = sandbox.limits().worker_count();
         let scheduler = Scheduler::new(sandbox.limits().queue);
         let workers = WorkerPool {
-            shared: Arc::new(Shared {
+            shared: Arc::new(PoolState {
                 sandbox,
-                queue: Mutex::new(Queue { scheduler, closed: false }),
-                wake: Condvar::new(),
-                rejected: AtomicU64::new(0),
+                queue: Mutex::new(JobQueue { scheduler, is_closed: false }),
+                work_available: Condvar::new(),
+                rejected_count: AtomicU64::new(0),
                 clock: SystemClock::new(),
                 threads: Mutex::default(),
             }),
         };
-        for _ in 0..count {
+        for _ in 0..worker_count {
             start_thread(&workers.shared)?;
         }
         Ok(workers)
@@ -253,7 +255,7 @@ impl WorkerPool {
     /// Returns the number of queued requests.
     #[cfg(test)]
     pub fn queue_depth(&self) -> u64 {
-        self.shared.queue().scheduler.queued() as u64
+        self.shared.queue().scheduler.queued_count() as u64
     }
 
     /// Returns the number of running calls that have exceeded their time slice.
@@ -262,20 +264,20 @@ impl WorkerPool {
     }
 
     /// Returns the number of requests rejected because of overload.
-    pub fn rejected(&self) -> u64 {
-        self.shared.rejected.load(Ordering::Relaxed)
+    pub fn rejected_count(&self) -> u64 {
+        self.shared.rejected_count.load(Ordering::Relaxed)
     }
 
     /// Shuts the pool down: rejects queued requests, aborts slow calls, lets fast calls finish and
     /// joins the threads. Later requests get `Overloaded`.
     pub fn close(&self) {
-        let waiting = {
+        let queued_jobs = {
             let mut queue = self.shared.queue();
-            queue.closed = true;
+            queue.is_closed = true;
             queue.scheduler.drain()
         };
-        self.shared.wake.notify_all();
-        for job in waiting {
+        self.shared.work_available.notify_all();
+        for job in queued_jobs {
             (job.callback)(ModuleResponse::Overloaded, 0);
         }
         let current_thread = thread::current().id();
@@ -303,11 +305,12 @@ impl ModuleRunner for WorkerPool {
         let key = (request.digest, single_flight::hash_item(&request));
         let job =
             Job { key, request, callback, enqueued_at_ms: self.shared.clock.now().monotonic_ms };
-        let rejected = if queue.closed { Some(job) } else { queue.scheduler.push(key, job).err() };
+        let rejected_job =
+            if queue.is_closed { Some(job) } else { queue.scheduler.push(key, job).err() };
         drop(queue);
-        match rejected {
+        match rejected_job {
             Some(job) => self.shared.reject(job.callback),
-            None => self.shared.wake.notify_one(),
+            None => self.shared.work_available.notify_one(),
         }
     }
 }
@@ -321,15 +324,15 @@ impl Drop for WorkerPool {
 /// Executes a request on the current thread and updates the module's statistics. Can be called
 /// without a worker pool.
 pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleResponse {
-    let Some(loaded) = sandbox.get_module(request.digest) else {
+    let Some(module) = sandbox.get_module(request.digest) else {
         return ModuleResponse::Missing;
     };
-    let result = catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, &loaded, request)));
+    let result = catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, &module, request)));
     let reply = match result {
         Ok(Ok(reply)) => reply,
         Ok(Err(CallError::Busy)) => return ModuleResponse::Overloaded,
-        Ok(Err(rejected @ CallError::Rejected(_))) => {
-            ModuleResponse::Rejected(rejected.to_string())
+        Ok(Err(rejection @ CallError::Rejected(_))) => {
+            ModuleResponse::Rejected(rejection.to_string())
         }
         Ok(Err(CallError::OutputTooLarge { limit_bytes })) if has_large_input(request) => {
             let text = format!(
@@ -347,19 +350,19 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
         }
     };
     if request.is_substitute {
-        // Do not count fallback requests: failing on another version's state is not this module's
-        // fault.
+        // Skip the statistics for a fallback module version: failing on a state written by another
+        // module version is not the fallback's fault.
         return reply;
     }
-    loaded.counters.folds.fetch_add(1, Ordering::Relaxed);
+    module.counters.calls.fetch_add(1, Ordering::Relaxed);
     match &reply {
         ModuleResponse::Failed(reason) => {
-            loaded.counters.failures.fetch_add(1, Ordering::Relaxed);
+            module.counters.failures.fetch_add(1, Ordering::Relaxed);
             tracing::debug!(digest = %request.digest, table = %request.table, reason, "module call failed");
         }
         ModuleResponse::Rejected(_) => {
-            loaded.counters.failures.fetch_add(1, Ordering::Relaxed);
-            loaded.counters.rejections.fetch_add(1, Ordering::Relaxed);
+            module.counters.failures.fetch_add(1, Ordering::Relaxed);
+            module.counters.rejections.fetch_add(1, Ordering::Relaxed);
         }
         _ => {}
     }
@@ -381,20 +384,21 @@ fn has_large_input(request: &ModuleRequest) -> bool {
     bytes as u64 >= request.max_output_bytes / 2
 }
 
-/// Checks that this module version could have written a state: merging the state alone must return
-/// an equal value. Otherwise the state contains data that this version would lose.
+/// Checks that this module version could have written a data type's state: merging the state alone
+/// must return an equal value. Otherwise the state contains data that this module version would
+/// lose.
 fn check_state_round_trips(
     sandbox: &Sandbox,
-    loaded: &LoadedModule,
+    module: &LoadedModule,
     call: &CallContext<'_>,
     sibling: &ModuleSibling,
 ) -> Result<(), CallError> {
     let Some(state) = &sibling.version.value else {
         return Ok(());
     };
-    match sandbox.fold(loaded, call, std::slice::from_ref(sibling))? {
+    match sandbox.fold(module, call, std::slice::from_ref(sibling))? {
         MergeOutcome::Merged(merged)
-            if merged == state[..] || sandbox.values_equal(loaded, &merged, state)? =>
+            if merged == state[..] || sandbox.values_equal(module, &merged, state)? =>
         {
             Ok(())
         }
@@ -405,24 +409,24 @@ fn check_state_round_trips(
 /// Merges the request's siblings, then applies its operation and renders the result if requested.
 fn execute_request(
     sandbox: &Sandbox,
-    loaded: &LoadedModule,
+    module: &LoadedModule,
     request: &ModuleRequest,
 ) -> Result<ModuleResponse, CallError> {
     let call = CallContext::new(&request.table, &request.key, request.max_output_bytes);
-    if request.is_substitute && loaded.kind().takes_operations() {
+    if request.is_substitute && module.kind().takes_operations() {
         for sibling in &request.siblings {
-            check_state_round_trips(sandbox, loaded, &call, sibling)?;
+            check_state_round_trips(sandbox, module, &call, sibling)?;
         }
     }
     let mut state: Option<Bytes> = match &request.siblings[..] {
         [] => None,
-        [only] if request.validate_only => {
-            sandbox.fold(loaded, &call, std::slice::from_ref(only))?;
+        [only_sibling] if request.validate_only => {
+            sandbox.fold(module, &call, std::slice::from_ref(only_sibling))?;
             None
         }
         // A single sibling needs no merge.
-        [only] => only.version.value.clone(),
-        siblings => match sandbox.fold(loaded, &call, siblings)? {
+        [only_sibling] => only_sibling.version.value.clone(),
+        siblings => match sandbox.fold(module, &call, siblings)? {
             MergeOutcome::Merged(value) => Some(value.into()),
             MergeOutcome::Deleted => None,
             MergeOutcome::Unresolved => return Ok(ModuleResponse::Unresolved),
@@ -432,18 +436,18 @@ fn execute_request(
         if let Some(reason) = extra_validation::rejection_reason(request.digest, &operation.body) {
             return Ok(bad_operation(reason.to_owned(), true));
         }
-        match sandbox.apply(loaded, &call, state.as_deref(), operation) {
+        match sandbox.apply(module, &call, state.as_deref(), operation) {
             Ok(new_state) => state = Some(new_state),
             Err(CallError::Rejected(reason)) => {
                 // Render the state to distinguish an unreadable state from a rejected operation.
                 if let Some(state) = &state {
-                    sandbox.render(loaded, state, request.max_output_bytes)?;
+                    sandbox.render(module, state, request.max_output_bytes)?;
                 }
                 // Skip validation for edits: only strict tables distinguish malformed operations,
                 // and they do not support edits.
                 let validation_error = match operation.edit_base {
                     Some(_) => None,
-                    None => sandbox.validate_operation(loaded, &operation.body)?,
+                    None => sandbox.validate_operation(module, &operation.body)?,
                 };
                 let is_malformed = validation_error.is_some();
                 return Ok(bad_operation(validation_error.unwrap_or(reason), is_malformed));
@@ -453,8 +457,8 @@ fn execute_request(
     }
     // Only a data type's state is rendered; deleted items and plain values have no view.
     let view = match &state {
-        Some(state) if request.render && loaded.kind().takes_operations() => {
-            Some(sandbox.render(loaded, state, request.max_output_bytes)?)
+        Some(state) if request.render && module.kind().takes_operations() => {
+            Some(sandbox.render(module, state, request.max_output_bytes)?)
         }
         _ => None,
     };

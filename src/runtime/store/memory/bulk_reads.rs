@@ -18,14 +18,14 @@ fn value_bytes(set: &SiblingSet) -> usize {
     set.siblings().map(|(_, version)| version.value.as_ref().map_or(0, |value| value.len())).sum()
 }
 
-fn merkle_leaf(key: &ItemKey, stored: &StoredRow, corrupt_count: &mut u64) -> MerkleLeaf {
-    let intact = stored.if_readable();
-    *corrupt_count += u64::from(intact.is_none());
+fn merkle_leaf(key: &ItemKey, stored_row: &StoredRow, corrupt_count: &mut u64) -> MerkleLeaf {
+    let intact_row = stored_row.if_readable();
+    *corrupt_count += u64::from(intact_row.is_none());
     MerkleLeaf {
         key: key.clone(),
-        hash: intact.map(|stored| stored.state_hash),
-        deleted_at_us: intact.and_then(|stored| deleted_at_us(&stored.row.set)),
-        expiry: intact.map(|stored| stored.row.set.expiry()).unwrap_or_default(),
+        hash: intact_row.map(|stored_row| stored_row.state_hash),
+        deleted_at_us: intact_row.and_then(|stored_row| deleted_at_us(&stored_row.row.set)),
+        expiry: intact_row.map(|stored_row| stored_row.row.set.expiry()).unwrap_or_default(),
     }
 }
 
@@ -34,7 +34,7 @@ impl StoreSnapshot {
     /// large-row threshold.
     pub(super) fn max_large_row_bytes(&self, matches_key: impl Fn(&ItemKey) -> bool) -> u64 {
         let rows = self.rows.iter().filter(|((_, key), _)| matches_key(key));
-        let bytes = rows.map(|(_, stored)| value_bytes(&stored.row.set));
+        let bytes = rows.map(|(_, stored_row)| value_bytes(&stored_row.row.set));
         let large_sizes = bytes.filter(|bytes| *bytes >= LARGE_ROW_BYTES);
         large_sizes.max().unwrap_or_default() as u64
     }
@@ -51,7 +51,7 @@ impl StoreSnapshot {
         };
         let rows = self.rows.range((start, Bound::Unbounded));
         rows.take_while(move |((row_partition, _), _)| *row_partition == partition)
-            .map(|((_, key), stored)| (key, stored))
+            .map(|((_, key), stored_row)| (key, stored_row))
     }
 
     pub(super) fn scan_leaves(
@@ -63,7 +63,8 @@ impl StoreSnapshot {
     ) -> StoreReply {
         let mut rows = self.rows_after(partition, after);
         let batch = rows.by_ref().take(limit.max(1));
-        let leaves = batch.map(|(key, stored)| merkle_leaf(key, stored, corrupt_count)).collect();
+        let leaves =
+            batch.map(|(key, stored_row)| merkle_leaf(key, stored_row, corrupt_count)).collect();
         let done = rows.next().is_none();
         StoreReply::Leaves { leaves, done }
     }
@@ -72,25 +73,25 @@ impl StoreSnapshot {
         &self,
         partition: Partition,
         buckets: &[u32],
-        width: u32,
+        bucket_count: u32,
         limit: usize,
         corrupt_count: &mut u64,
     ) -> StoreReply {
         let mut leaves = Vec::new();
         let requested_buckets: BTreeSet<u32> =
-            buckets.iter().copied().filter(|b| *b < width).collect();
+            buckets.iter().copied().filter(|b| *b < bucket_count).collect();
         if requested_buckets.is_empty() {
             return StoreReply::Leaves { leaves, done: true };
         }
-        for (key, stored) in self.rows_after(partition, None) {
-            if !requested_buckets.contains(&merkle::bucket_of(key, width)) {
+        for (key, stored_row) in self.rows_after(partition, None) {
+            if !requested_buckets.contains(&merkle::bucket_of(key, bucket_count)) {
                 continue;
             }
             if leaves.len() >= limit {
                 let done = false;
                 return StoreReply::Leaves { leaves, done };
             }
-            let leaf = merkle_leaf(key, stored, corrupt_count);
+            let leaf = merkle_leaf(key, stored_row, corrupt_count);
             leaves.extend(Some(leaf).filter(|leaf| leaf.hash.is_some()));
         }
         StoreReply::Leaves { leaves, done: true }
@@ -106,17 +107,17 @@ impl StoreSnapshot {
             let buckets = scan.buckets.as_ref();
             scan.range.contains(key) && buckets.is_none_or(|buckets| buckets.contains(key))
         };
-        let mut matching: Vec<_> = self.rows_after(partition, None).filter(in_range).collect();
+        let mut matching_rows: Vec<_> = self.rows_after(partition, None).filter(in_range).collect();
         if scan.reverse {
-            matching.reverse();
+            matching_rows.reverse();
         }
         let (mut rows, mut live_count, mut bytes, mut done) = (Vec::new(), 0, 0, true);
-        for (key, stored) in matching {
+        for (key, stored_row) in matching_rows {
             if scan.is_limit_reached(rows.len(), live_count, bytes) {
                 done = false;
                 break;
             }
-            let Some(stored) = stored.if_readable() else {
+            let Some(stored_row) = stored_row.if_readable() else {
                 *corrupt_count += 1;
                 if scan.stop_at_corruption && rows.is_empty() {
                     return Err(corruption_error(key));
@@ -127,12 +128,12 @@ impl StoreSnapshot {
                 }
                 continue;
             };
-            let set = &stored.row.set;
+            let set = &stored_row.row.set;
             bytes += value_bytes(set);
             live_count += usize::from(!set.is_absent());
             rows.push(scan::ScanRow {
                 key: key.clone(),
-                state_hash: stored.state_hash,
+                state_hash: stored_row.state_hash,
                 set: (!scan.hashes_only).then(|| set.clone()),
                 visible_until_us: set.visible_until_us(),
             });
@@ -159,13 +160,13 @@ impl StoreSnapshot {
                 return StoreReply::Rows { rows, done: false };
             }
             let item = (partition, key);
-            let Some(stored) = self.rows.get(&item) else {
+            let Some(stored_row) = self.rows.get(&item) else {
                 continue;
             };
-            match stored.if_readable() {
-                Some(stored) => {
-                    bytes += value_bytes(&stored.row.set);
-                    rows.push((item.1, stored.row.set.clone()));
+            match stored_row.if_readable() {
+                Some(stored_row) => {
+                    bytes += value_bytes(&stored_row.row.set);
+                    rows.push((item.1, stored_row.row.set.clone()));
                 }
                 None => *corrupt_count += 1,
             }

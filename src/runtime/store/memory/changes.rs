@@ -25,9 +25,10 @@ type SyncPoints = BTreeMap<(Partition, ReplicationFactor, u64, u64), (u64, u64)>
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct MemoryChangeLog {
     /// The last sequence number assigned in each file.
-    heads: FileSequences,
-    /// For each logged table, the start time of each retention period and each file's last sequence
-    /// number then. All changes after the first entry are retained.
+    last_sequences: FileSequences,
+    /// The retention periods of each table that has a change feed, oldest first. Each entry holds
+    /// the period's start time and every file's last sequence number at that time. All changes
+    /// since the oldest period started are retained.
     periods: BTreeMap<TableId, VecDeque<(u64, FileSequences)>>,
     entries: BTreeMap<(TableId, u32, u64), (Partition, ItemKey, StateHash)>,
     sync_points: SyncPoints,
@@ -46,9 +47,9 @@ impl MemoryChangeLog {
             return None;
         }
         let file = file_of(partition);
-        let head = &mut self.heads[file as usize];
-        *head += 1;
-        let sequence = *head;
+        let last_sequence = &mut self.last_sequences[file as usize];
+        *last_sequence += 1;
+        let sequence = *last_sequence;
         let entry_key = (key.table(), file, sequence);
         self.entries.insert(entry_key, (partition, key.clone(), state));
         let expiry = set.expiry();
@@ -57,13 +58,14 @@ impl MemoryChangeLog {
 
     /// Replaces the log of one simulated file with its contents in `other`.
     pub fn restore_file(&mut self, file: u32, other: &MemoryChangeLog) {
-        self.heads[file as usize] = other.heads[file as usize];
+        self.last_sequences[file as usize] = other.last_sequences[file as usize];
         self.entries.retain(|(_, id, _), _| *id != file);
-        let restored = other.entries.iter().filter(|((_, id, _), _)| *id == file);
-        self.entries.extend(restored.map(|(id, change)| (*id, change.clone())));
+        let restored_entries = other.entries.iter().filter(|((_, id, _), _)| *id == file);
+        self.entries.extend(restored_entries.map(|(id, change)| (*id, change.clone())));
         self.sync_points.retain(|(id, ..), _| file_of(*id) != file);
-        let restored = other.sync_points.iter().filter(|((id, ..), _)| file_of(*id) == file);
-        self.sync_points.extend(restored.map(|(id, sync_point)| (*id, *sync_point)));
+        let restored_entries =
+            other.sync_points.iter().filter(|((id, ..), _)| file_of(*id) == file);
+        self.sync_points.extend(restored_entries.map(|(id, sync_point)| (*id, *sync_point)));
         if file == 0 {
             self.periods = other.periods.clone();
         }
@@ -78,32 +80,35 @@ impl MemoryChangeLog {
         self.periods.retain(|table, _| is_logged(table));
         self.entries.retain(|(table, ..), _| is_logged(table));
         // A store that never held a row has missed no changes, so its log is complete from time 0.
-        let is_fresh = is_empty && self.heads == FileSequences::default();
+        let is_fresh = is_empty && self.last_sequences == FileSequences::default();
         let started_us = if is_fresh { 0 } else { retention.now_us };
         if retention.advances_sequence {
-            // The periods of all files are stored in the first file, so after a power loss they may
-            // be ahead of another file's sequence.
-            let periods = self.periods.values().flatten().flat_map(|(_, heads)| *heads);
+            // Advance every file's sequence number to at least the highest one recorded in a
+            // retention period. The periods are all stored in file 0, so after a power loss they
+            // may be ahead of the other files.
+            let periods =
+                self.periods.values().flatten().flat_map(|(_, last_sequences)| *last_sequences);
             let min_sequence = periods.fold(retention.now_us, u64::max);
-            self.heads = self.heads.map(|head| head.max(min_sequence));
+            self.last_sequences =
+                self.last_sequences.map(|last_sequence| last_sequence.max(min_sequence));
         }
         for &(table, retention_us) in &retention.tables {
             if !self.periods.contains_key(&table) {
                 // Skip a sequence number, so that cursors from before the change feed was
                 // re-enabled are detected as too old.
-                self.heads.iter_mut().for_each(|head| *head += 1);
-                let initial_periods = VecDeque::from([(started_us, self.heads)]);
+                self.last_sequences.iter_mut().for_each(|last_sequence| *last_sequence += 1);
+                let initial_periods = VecDeque::from([(started_us, self.last_sequences)]);
                 self.periods.insert(table, initial_periods);
             }
             let periods = self.periods.entry(table).or_default();
-            let (last_us, mut heads) = periods.back().copied().unwrap_or_default();
+            let (last_us, mut last_sequences) = periods.back().copied().unwrap_or_default();
             if retention.now_us >= last_us.saturating_add(retention_us / RETENTION_PERIODS) {
-                for (file, head) in (0..).zip(&mut heads) {
+                for (file, last_sequence) in (0..).zip(&mut last_sequences) {
                     let changes = (table, file, 0)..=(table, file, u64::MAX);
                     let last = self.entries.range(changes).next_back();
-                    *head = last.map_or(*head, |((.., sequence), _)| *sequence);
+                    *last_sequence = last.map_or(*last_sequence, |((.., sequence), _)| *sequence);
                 }
-                periods.push_back((retention.now_us, heads));
+                periods.push_back((retention.now_us, last_sequences));
             }
             let is_expired = |period: &(u64, FileSequences)| {
                 period.0.saturating_add(retention_us) <= retention.now_us
@@ -111,25 +116,33 @@ impl MemoryChangeLog {
             while periods.get(1).is_some_and(is_expired) {
                 periods.pop_front();
             }
-            let pruned_through = periods.front().map_or(self.heads, |period| period.1);
+            let pruned_through = periods.front().map_or(self.last_sequences, |period| period.1);
             self.entries.retain(|(entry_table, file, sequence), _| {
                 *entry_table != table || *sequence > pruned_through[*file as usize]
             });
         }
-        ChangeLogPosition { log_id: 0, sequences: self.heads.to_vec() }
+        ChangeLogPosition { log_id: 0, sequences: self.last_sequences.to_vec() }
     }
 
-    pub fn record_sync_points(&mut self, log: u64, period: u64, sync_points: Vec<LogSyncPoint>) {
+    pub fn record_sync_points(
+        &mut self,
+        peer_log_id: u64,
+        period: u64,
+        sync_points: Vec<LogSyncPoint>,
+    ) {
         for sync_points in sync_points {
-            let entry_key =
-                |peer_sequence| (sync_points.partition, sync_points.class, log, peer_sequence);
+            let entry_key = |peer_sequence| {
+                (sync_points.partition, sync_points.class, peer_log_id, peer_sequence)
+            };
             self.sync_points
                 .insert(entry_key(sync_points.peer_sequence), (sync_points.local_sequence, period));
-            let for_peer_log = self.sync_points.range(entry_key(0)..=entry_key(u64::MAX));
-            let in_period =
-                for_peer_log.rev().filter(|(_, (_, recorded_period))| *recorded_period == period);
-            let excess = in_period.skip(SYNC_POINTS_PER_PERIOD).map(|(entry_key, _)| *entry_key);
-            for entry_key in excess.collect::<Vec<_>>() {
+            let peer_log_points = self.sync_points.range(entry_key(0)..=entry_key(u64::MAX));
+            let period_points = peer_log_points
+                .rev()
+                .filter(|(_, (_, recorded_period))| *recorded_period == period);
+            let excess_keys =
+                period_points.skip(SYNC_POINTS_PER_PERIOD).map(|(entry_key, _)| *entry_key);
+            for entry_key in excess_keys.collect::<Vec<_>>() {
                 self.sync_points.remove(&entry_key);
             }
         }
@@ -143,24 +156,25 @@ impl MemoryChangeLog {
     fn start_sequences(
         &self,
         request: &ChangeLogRead,
-        class: ReplicationFactor,
-        log: u64,
+        replication_factor: ReplicationFactor,
+        local_log_id: u64,
     ) -> Option<FileSequences> {
         let (since_us, pruned_through) = self.periods.get(&request.table)?.front()?;
         let position = match &request.start {
-            ChangeLogStart::Now => return Some(self.heads),
+            ChangeLogStart::Now => return Some(self.last_sequences),
             ChangeLogStart::Start => return Some(*pruned_through),
             ChangeLogStart::After(position) => position,
         };
-        let mut start = self.heads;
+        let mut start = self.last_sequences;
         for partition in request.partitions.iter() {
             let file = file_of(partition) as usize;
-            let sequence = if position.log_id == log {
+            let sequence = if position.log_id == local_log_id {
                 position.sequence_for(partition)
             } else {
-                let sync_key = |peer_sequence| (partition, class, position.log_id, peer_sequence);
-                let last = sync_key(position.sequence_for(partition));
-                let sync_point = self.sync_points.range(sync_key(0)..=last).next_back();
+                let sync_key =
+                    |peer_sequence| (partition, replication_factor, position.log_id, peer_sequence);
+                let last_key = sync_key(position.sequence_for(partition));
+                let sync_point = self.sync_points.range(sync_key(0)..=last_key).next_back();
                 let has_full_history =
                     *since_us <= request.subscribed_at_us && request.is_within_retention;
                 let log_start = has_full_history.then_some(pruned_through[file]);
@@ -182,25 +196,31 @@ impl StoreSnapshot {
     pub(super) fn read_changes(
         &self,
         request: &ChangeLogRead,
-        class: ReplicationFactor,
+        replication_factor: ReplicationFactor,
         max_bytes: usize,
         corruption_count: &mut u64,
     ) -> StoreReply {
         let log_id = self.incarnation;
         let changes = &self.changes;
-        let Some(mut after) = changes.start_sequences(request, class, log_id) else {
+        let Some(mut cursor_sequences) =
+            changes.start_sequences(request, replication_factor, log_id)
+        else {
             return StoreReply::Changes(None);
         };
         let (mut rows, mut bytes) = (Vec::new(), 0);
-        let position =
-            |after: FileSequences| ChangeLogPosition { log_id, sequences: after.to_vec() };
+        let position = |cursor_sequences: FileSequences| ChangeLogPosition {
+            log_id,
+            sequences: cursor_sequences.to_vec(),
+        };
         for file in 0..FILE_COUNT {
-            let cursor = &mut after[file as usize];
-            let first = (request.table, file, *cursor + 1);
-            let last = (request.table, file, u64::MAX);
-            for ((.., sequence), (partition, key, state)) in changes.entries.range(first..=last) {
+            let cursor = &mut cursor_sequences[file as usize];
+            let first_key = (request.table, file, *cursor + 1);
+            let last_key = (request.table, file, u64::MAX);
+            for ((.., sequence), (partition, key, state)) in
+                changes.entries.range(first_key..=last_key)
+            {
                 if rows.len() >= request.limit as usize || bytes >= max_bytes {
-                    let position = position(after);
+                    let position = position(cursor_sequences);
                     let done = false;
                     return StoreReply::Changes(Some(ChangeBatch { rows, position, done }));
                 }
@@ -215,18 +235,22 @@ impl StoreSnapshot {
                         *corruption_count += 1;
                         continue;
                     }
-                    // The item was changed again, so a later log entry reports it.
+                    // Skip a superseded change: a later log entry reports the item's current state.
                     Some(entry) if entry.state_hash != *state => continue,
                     Some(entry) => (entry.state_hash, entry.row.set.clone()),
                 };
                 bytes += set.max_encoded_bytes();
                 rows.push(ChangedRow { key: key.clone(), state, set });
             }
-            *cursor = (*cursor).max(changes.heads[file as usize]);
+            *cursor = (*cursor).max(changes.last_sequences[file as usize]);
             if is_planted(PlantedBug::CursorAheadOfCommit) {
                 *cursor += 8;
             }
         }
-        StoreReply::Changes(Some(ChangeBatch { rows, position: position(after), done: true }))
+        StoreReply::Changes(Some(ChangeBatch {
+            rows,
+            position: position(cursor_sequences),
+            done: true,
+        }))
     }
 }

@@ -12,7 +12,7 @@ use kinfold_protocol::effect::StoreReply;
 
 use super::{StoreSnapshot, StoredRow, file_of};
 
-/// Evicted idempotency keys, grouped by the generation in which they were evicted.
+/// Evicted idempotency keys, grouped by the generation (time bucket) in which they were evicted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct EvictedIdempotencyKeys {
     generation: u64,
@@ -27,21 +27,21 @@ impl EvictedIdempotencyKeys {
             return Vec::new();
         }
         let generations = self.generation.saturating_sub(RETENTION_PERIODS)..=self.generation;
-        let found = generations.flat_map(|generation| {
+        let matching_entries = generations.flat_map(|generation| {
             keys.iter().flat_map(move |key| {
                 let key_range =
                     (generation, partition, *key, 0)..=(generation, partition, *key, u64::MAX);
                 self.written_at_us.range(key_range)
             })
         });
-        let evicted = found.map(|((.., key, request), written_at_us)| EvictedKey {
+        let evicted_keys = matching_entries.map(|((.., key, request), written_at_us)| EvictedKey {
             idempotency: IdempotencyRecord::from_hashes(*key, *request),
             written_at_us: *written_at_us,
         });
-        evicted.collect()
+        evicted_keys.collect()
     }
 
-    /// Stores evicted keys in the current generation.
+    /// Stores evicted idempotency keys in the current generation (time bucket).
     pub fn insert(&mut self, partition: Partition, keys: &[EvictedKey]) {
         for key in keys {
             let entry_key = (
@@ -54,20 +54,21 @@ impl EvictedIdempotencyKeys {
         }
     }
 
-    /// Starts a new generation and drops the keys of expired generations.
+    /// Starts a new generation (time bucket) and drops the idempotency keys of expired generations.
     pub fn start_generation(&mut self) {
         self.generation += 1;
         let oldest_retained = self.generation.saturating_sub(RETENTION_PERIODS);
         self.written_at_us.retain(|(generation, ..), _| *generation >= oldest_retained);
     }
 
-    /// Replaces the keys of one simulated file with its contents in `other`.
+    /// Replaces the evicted idempotency keys of one simulated file with that file's keys in
+    /// `other`.
     pub fn restore_file(&mut self, file: u32, other: &EvictedIdempotencyKeys) {
         let is_in_file = |partition: Partition| file_of(partition) == file;
         self.written_at_us.retain(|(_, id, ..), _| !is_in_file(*id));
-        let restored = other.written_at_us.iter();
-        let restored = restored.filter(|((_, id, ..), _)| is_in_file(*id));
-        self.written_at_us.extend(restored.map(|(id, time_us)| (*id, *time_us)));
+        let restored_entries = other.written_at_us.iter();
+        let restored_entries = restored_entries.filter(|((_, id, ..), _)| is_in_file(*id));
+        self.written_at_us.extend(restored_entries.map(|(id, time_us)| (*id, *time_us)));
     }
 }
 
@@ -81,17 +82,17 @@ impl StoreSnapshot {
         idempotency: IdempotencyRecord,
         hash_only: bool,
     ) -> StoreReply {
-        let evicted = match row {
+        let evicted_keys = match row {
             Some(entry) if needs_lookup(&entry.row.set, idempotency) => {
                 self.evicted_keys.find(partition, &[idempotency.key_hash()])
             }
             _ => Vec::new(),
         };
-        if hash_only && evicted.is_empty() {
+        if hash_only && evicted_keys.is_empty() {
             return StoreReply::StateHash(row.map(|entry| entry.state_hash));
         }
         StoreReply::Row(
-            row.map(|entry| with_evicted_keys(entry.row.clone(), entry.state_hash, &evicted)),
+            row.map(|entry| with_evicted_keys(entry.row.clone(), entry.state_hash, &evicted_keys)),
         )
     }
 }

@@ -17,23 +17,23 @@ impl StoreSnapshot {
         delivered_hash: Option<StateHash>,
         corruption_count: &mut u64,
     ) -> Option<LeafChange> {
-        let item = (partition, key);
-        if let Some(delivered) = delivered_hash {
-            match check_readable(self.rows.get(&item), &item.1, corruption_count) {
-                Ok(Some(entry)) if entry.state_hash != delivered => return None,
+        let row_key = (partition, key);
+        if let Some(expected_hash) = delivered_hash {
+            match check_readable(self.rows.get(&row_key), &row_key.1, corruption_count) {
+                Ok(Some(entry)) if entry.state_hash != expected_hash => return None,
                 Err(_) => return None,
                 Ok(_) => {}
             }
         }
-        let dropped = self.remove_hint(id, partition, &item.1);
-        let delivered = delivered_hash.filter(|_| dropped && !self.has_hints(&item))?;
-        self.remove_if_unchanged(&item, delivered, corruption_count).0
+        let was_removed = self.remove_hint(id, partition, &row_key.1);
+        let expected_hash = delivered_hash.filter(|_| was_removed && !self.has_hints(&row_key))?;
+        self.remove_if_unchanged(&row_key, expected_hash, corruption_count).0
     }
 
     pub(super) fn drop_hints_of(&mut self, (partition, key): &(Partition, ItemKey)) {
-        let first = (*partition, key.clone(), NodeId(0));
-        let last = (*partition, key.clone(), NodeId(u64::MAX));
-        for (_, sequence) in self.hint_sequences.extract_if(first..=last, |_, _| true) {
+        let first_key = (*partition, key.clone(), NodeId(0));
+        let last_key = (*partition, key.clone(), NodeId(u64::MAX));
+        for (_, sequence) in self.hint_sequences.extract_if(first_key..=last_key, |_, _| true) {
             self.hints.remove(&sequence);
         }
     }
@@ -65,8 +65,8 @@ impl StoreSnapshot {
     }
 
     pub(super) fn has_hints(&self, (partition, key): &(Partition, ItemKey)) -> bool {
-        let first = (*partition, key.clone(), NodeId(0));
-        let next = self.hint_sequences.range(first..).next();
+        let first_key = (*partition, key.clone(), NodeId(0));
+        let next = self.hint_sequences.range(first_key..).next();
         next.is_some_and(|((hint_partition, hinted_key, _), _)| {
             (hint_partition, hinted_key) == (partition, key)
         })
@@ -81,7 +81,7 @@ impl StoreSnapshot {
         corruption_count: &mut u64,
     ) -> Vec<Hint> {
         let hints = self.hints.iter().filter(|(_, hint)| hint.0 == target);
-        let readable = hints.filter_map(|(&sequence, (_, partition, key))| {
+        let readable_hints = hints.filter_map(|(&sequence, (_, partition, key))| {
             let entry = self.rows.get(&(*partition, key.clone()));
             let row = check_readable(entry, key, corruption_count).ok()?;
             Some(Hint {
@@ -91,7 +91,7 @@ impl StoreSnapshot {
                 row: row.map(|entry| entry.row.clone()),
             })
         });
-        readable.take(limit).collect()
+        readable_hints.take(limit).collect()
     }
 
     pub(super) fn count_hints(&self) -> Vec<(NodeId, u64)> {

@@ -33,7 +33,7 @@ struct GroupStorage {
     first_index: Index,
     log: VecDeque<Arc<Entry>>,
     items: BTreeMap<ItemKey, Item>,
-    responses: BTreeMap<StrictRequestId, DedupRecord>,
+    dedup_records: BTreeMap<StrictRequestId, DedupRecord>,
     /// Keys of the items whose rows are simulated as corrupt.
     corrupt_keys: BTreeSet<ItemKey>,
     change_records: ChangeRecords,
@@ -48,9 +48,9 @@ impl GroupStorage {
     fn install_snapshot_chunk(&mut self, snapshot_chunk: &SnapshotUpdate) {
         self.group.install_snapshot_chunk(snapshot_chunk);
         if let Some((state, keep_log)) = &snapshot_chunk.state {
-            let applied = state.applied.0;
-            self.log.retain(|entry| *keep_log && entry.index > applied);
-            self.first_index = applied + 1;
+            let applied_index = state.applied.0;
+            self.log.retain(|entry| *keep_log && entry.index > applied_index);
+            self.first_index = applied_index + 1;
             self.change_records = ChangeRecords::default();
         }
         self.change_records.merge(snapshot_chunk.change_records.iter().cloned());
@@ -62,8 +62,9 @@ impl GroupStorage {
             self.items.insert(key.clone(), item.clone());
             self.corrupt_keys.remove(key);
         }
-        let responses = snapshot_chunk.dedup_records.iter().cloned();
-        self.responses.extend(responses.map(|response| (response.request_id, response)));
+        let dedup_records = snapshot_chunk.dedup_records.iter().cloned();
+        self.dedup_records
+            .extend(dedup_records.map(|dedup_record| (dedup_record.request_id, dedup_record)));
     }
 
     /// Reads one snapshot page of items or deduplicated responses, starting at `from`.
@@ -102,18 +103,27 @@ impl GroupStorage {
             SnapshotCursor::DedupRecords { after } => {
                 // A position is the request id plus 1, so that position 0 precedes every request
                 // id.
-                let position =
-                    |name: &StrictRequestId| u128::from_be_bytes(name.0).saturating_add(1);
-                let remaining = self.responses.range(StrictRequestId(after.to_be_bytes())..);
-                let mut remaining =
-                    remaining.filter(|(name, _)| position(name) > *after).peekable();
-                while let Some((_, response)) = remaining.next_if(|_| bytes < max_bytes) {
+                let position = |request_id: &StrictRequestId| {
+                    u128::from_be_bytes(request_id.0).saturating_add(1)
+                };
+                let remaining_records =
+                    self.dedup_records.range(StrictRequestId(after.to_be_bytes())..);
+                let mut remaining_records = remaining_records
+                    .filter(|(request_id, _)| position(request_id) > *after)
+                    .peekable();
+                while let Some((_, dedup_record)) = remaining_records.next_if(|_| bytes < max_bytes)
+                {
                     bytes += size_of::<DedupRecord>();
-                    page.dedup_records.push(response.clone());
+                    page.dedup_records.push(dedup_record.clone());
                 }
-                let last = page.dedup_records.last().map(|response| position(&response.request_id));
-                page.next =
-                    remaining.peek().and(last).map(|after| SnapshotCursor::DedupRecords { after });
+                let last = page
+                    .dedup_records
+                    .last()
+                    .map(|dedup_record| position(&dedup_record.request_id));
+                page.next = remaining_records
+                    .peek()
+                    .and(last)
+                    .map(|after| SnapshotCursor::DedupRecords { after });
                 if page.next.is_none() {
                     page.change_records = self.change_records.to_vec();
                 }
@@ -123,10 +133,10 @@ impl GroupStorage {
     }
 
     fn read_log_entries(&self, from: Index, max_bytes: usize) -> StrictStoreReply {
-        let skipped = from.checked_sub(self.first_index);
-        let skipped = skipped.map_or(usize::MAX, |skipped| skipped as usize);
+        let skip_count = from.checked_sub(self.first_index);
+        let skip_count = skip_count.map_or(usize::MAX, |skip_count| skip_count as usize);
         let mut bytes = 0;
-        let entries = self.log.iter().skip(skipped).take_while(|entry| {
+        let entries = self.log.iter().skip(skip_count).take_while(|entry| {
             let is_first = bytes == 0;
             bytes += entry_size_bytes(entry);
             is_first || bytes <= max_bytes
@@ -134,7 +144,7 @@ impl GroupStorage {
         StrictStoreReply::Entries(entries.map(|entry| Entry::clone(entry)).collect())
     }
 
-    fn list(&self, request: &RangeScan) -> Result<StrictStoreReply, StoreError> {
+    fn scan(&self, request: &RangeScan) -> Result<StrictStoreReply, StoreError> {
         let page = scan_items(&self.items, request);
         let mut keys = page.items.iter().map(|(key, _)| key);
         match keys.find(|key| self.corrupt_keys.contains(*key)) {
@@ -144,8 +154,8 @@ impl GroupStorage {
     }
 
     fn find_corrupt_keys(&self, after: Option<&ItemKey>) -> StrictStoreReply {
-        let corrupt = self.corrupt_keys.iter().filter(|key| Some(*key) > after);
-        StrictStoreReply::CorruptRows { keys: corrupt.cloned().collect(), resume_after: None }
+        let corrupt_keys = self.corrupt_keys.iter().filter(|key| Some(*key) > after);
+        StrictStoreReply::CorruptRows { keys: corrupt_keys.cloned().collect(), resume_after: None }
     }
 
     fn read_changes(
@@ -153,8 +163,8 @@ impl GroupStorage {
         cursor: (TableId, Option<Version>),
         limits: (u32, u32),
     ) -> StrictStoreReply {
-        let applied = Version(self.group.state.applied.0 + self.group.state.version_offset);
-        let feed_state = (&self.group.state.tracked_tables, applied);
+        let applied_version = Version(self.group.state.applied.0 + self.group.state.version_offset);
+        let feed_state = (&self.group.state.tracked_tables, applied_version);
         StrictStoreReply::Changes(self.change_records.read(&self.items, feed_state, cursor, limits))
     }
 
@@ -163,25 +173,25 @@ impl GroupStorage {
         if let Some(snapshot_chunk) = &commit.snapshot_update {
             self.install_snapshot_chunk(snapshot_chunk);
         }
-        if let Some(vote) = commit.hard_state {
-            self.group.hard_state = vote;
+        if let Some(hard_state) = commit.hard_state {
+            self.group.hard_state = hard_state;
         }
-        if let Some(first) = commit.append.first() {
-            self.log.truncate((first.index - self.first_index) as usize);
+        if let Some(first_entry) = commit.append.first() {
+            self.log.truncate((first_entry.index - self.first_index) as usize);
             self.log.extend(commit.append.iter().cloned());
         }
         let mut rows = GroupRows {
             items: &mut self.items,
-            dedup_records: &mut self.responses,
+            dedup_records: &mut self.dedup_records,
             corrupt_keys: &mut self.corrupt_keys,
             change_records: &mut self.change_records,
         };
         for entry in &commit.apply {
-            let applied = self.group.apply(entry);
-            rows.store(applied, &self.group.state.tracked_tables);
+            let applied_entry = self.group.apply(entry);
+            rows.store(applied_entry, &self.group.state.tracked_tables);
         }
         let dedup_cutoff_us = self.group.state.dedup_horizon_us;
-        self.responses.retain(|_, response| response.sent_us >= dedup_cutoff_us);
+        self.dedup_records.retain(|_, dedup_record| dedup_record.sent_us >= dedup_cutoff_us);
         let compact_before = commit.compact_before.min(self.group.state.applied.0 + 1);
         while self.first_index < compact_before && self.log.pop_front().is_some() {
             self.first_index += 1;
@@ -205,10 +215,10 @@ impl StrictMemoryStore {
     /// Raft groups.
     pub fn stored_node(&self) -> StoredNode {
         let groups = self.groups.iter().map(|(partition, storage)| {
-            let applied = storage.group.state.applied.0;
-            let unapplied = storage.log.iter().filter(|entry| entry.index > applied);
-            let unapplied = unapplied.map(|entry| Entry::clone(entry)).collect();
-            storage.group.to_stored_group(*partition, storage.first_index, unapplied)
+            let applied_index = storage.group.state.applied.0;
+            let unapplied_entries = storage.log.iter().filter(|entry| entry.index > applied_index);
+            let unapplied_entries = unapplied_entries.map(|entry| Entry::clone(entry)).collect();
+            storage.group.to_stored_group(*partition, storage.first_index, unapplied_entries)
         });
         StoredNode {
             store_id: self.store_id,
@@ -261,7 +271,8 @@ impl StrictMemoryStore {
                 }
                 Ok(StrictStoreReply::Item {
                     item: storage.items.get(&key).cloned(),
-                    dedup_record: request_id.and_then(|name| storage.responses.get(&name).cloned()),
+                    dedup_record: request_id
+                        .and_then(|request_id| storage.dedup_records.get(&request_id).cloned()),
                 })
             }
             StrictStoreRequest::ReadEntries { group, from, max_bytes } => {
@@ -285,7 +296,7 @@ impl StrictMemoryStore {
             StrictStoreRequest::FindCorruptRows { group, after } => {
                 Ok(self.group_storage(group)?.find_corrupt_keys(after.as_ref()))
             }
-            StrictStoreRequest::Scan { group, scan } => self.group_storage(group)?.list(&scan),
+            StrictStoreRequest::Scan { group, scan } => self.group_storage(group)?.scan(&scan),
             StrictStoreRequest::ReadChanges { group, table, after, limit, max_bytes } => {
                 Ok(self.group_storage(group)?.read_changes((table, after), (limit, max_bytes)))
             }

@@ -32,8 +32,8 @@ impl SqliteStore {
     /// applied to their counts, or with an error if any failed.
     fn write_to_all_files(
         &self,
-        changes: impl Iterator<Item = WriteOp>,
-        done: ReplyCallback,
+        write_ops: impl Iterator<Item = WriteOp>,
+        callback: ReplyCallback,
         build_reply: fn(&SharedState, Vec<u64>) -> StoreReply,
     ) {
         let file_count = self.write_queues.len();
@@ -41,11 +41,11 @@ impl SqliteStore {
             pending_files: file_count,
             counts: vec![0; file_count],
             error: None,
-            responder: Some(Responder(Some(done))),
+            responder: Some(Responder(Some(callback))),
         }));
-        for (change, file) in changes.zip(0..) {
+        for (write_op, file) in write_ops.zip(0..) {
             let (fan_out, shared) = (fan_out.clone(), self.shared.clone());
-            let done = move |result: StoreResult| {
+            let callback = move |result: StoreResult| {
                 let mut fan_out = fan_out.lock().unwrap_or_else(PoisonError::into_inner);
                 fan_out.pending_files -= 1;
                 match result {
@@ -64,87 +64,87 @@ impl SqliteStore {
                     responder.send(result.map(|counts| build_reply(&shared, counts)));
                 }
             };
-            self.enqueue_write(file, change, Box::new(done));
+            self.enqueue_write(file, write_op, Box::new(callback));
         }
     }
 
     /// Queues a request for the thread that executes it.
-    pub(super) fn dispatch(&self, request: StoreRequest, done: ReplyCallback) {
+    pub(super) fn dispatch(&self, request: StoreRequest, callback: ReplyCallback) {
         let file_count = self.write_queues.len();
         match request {
-            StoreRequest::Strict(request) => self.strict.submit(request, done),
+            StoreRequest::Strict(request) => self.strict.submit(request, callback),
             StoreRequest::Read { partition, key } => self.enqueue_read(ReadQuery::Read {
                 partition,
                 key,
                 projection: RowProjection::Full,
-                responder: Responder(Some(done)),
+                responder: Responder(Some(callback)),
             }),
             StoreRequest::ReadStateHash { partition, key } => self.enqueue_read(ReadQuery::Read {
                 partition,
                 key,
                 projection: RowProjection::StateHash,
-                responder: Responder(Some(done)),
+                responder: Responder(Some(callback)),
             }),
             StoreRequest::ReadForDedup { partition, key, idempotency, hash_only } => self
                 .enqueue_read(ReadQuery::Read {
                     partition,
                     key,
                     projection: self.shared.projection_for_write(partition, idempotency, hash_only),
-                    responder: Responder(Some(done)),
+                    responder: Responder(Some(callback)),
                 }),
             StoreRequest::Update { partition, key, mutation, hints } => {
-                let change = WriteOp::Update { partition, key, mutation, hints };
-                self.enqueue_write(file_for_partition(partition, file_count), change, done);
+                let write_op = WriteOp::Update { partition, key, mutation, hints };
+                self.enqueue_write(file_for_partition(partition, file_count), write_op, callback);
             }
             StoreRequest::AddHints { partition, key, hints } => {
-                let change = WriteOp::AddHints { partition, key, hints };
-                self.enqueue_write(file_for_partition(partition, file_count), change, done);
+                let write_op = WriteOp::AddHints { partition, key, hints };
+                self.enqueue_write(file_for_partition(partition, file_count), write_op, callback);
             }
             StoreRequest::ReadHints { target, limit } => {
-                let responder = Responder(Some(done));
+                let responder = Responder(Some(callback));
                 self.enqueue_read(ReadQuery::Hints { target, limit, responder });
             }
-            StoreRequest::DropHints { hints } => self.drop_hints(hints, done),
+            StoreRequest::DropHints { hints } => self.drop_hints(hints, callback),
             StoreRequest::CountHints => {
-                let responder = Responder(Some(done));
+                let responder = Responder(Some(callback));
                 self.enqueue_read(ReadQuery::CountHints { responder });
             }
             StoreRequest::PutMeta { name, bytes } => {
-                let done = disk_full_marker::track_disk_full(&self.data_dir, name, done);
-                // With strict tables, always fsync metadata. If power loss left it stale, the node
-                // would appear restored from a backup and would discard its strict-table data.
+                let callback = disk_full_marker::track_disk_full(&self.data_dir, name, callback);
+                // Always fsync metadata if the node has strict tables. With stale metadata after a
+                // power loss, the node would appear restored from a backup and would discard its
+                // strict-table data.
                 let force_fsync = self.strict.get().is_some();
-                self.enqueue_write(0, WriteOp::PutMeta { name, bytes, force_fsync }, done);
+                self.enqueue_write(0, WriteOp::PutMeta { name, bytes, force_fsync }, callback);
             }
             StoreRequest::ScanLeaves { partition, after, limit } => {
                 let ordered_read = OrderedRead::ScanLeaves { partition, after, limit };
-                self.enqueue_ordered_read(partition, ordered_read, done);
+                self.enqueue_ordered_read(partition, ordered_read, callback);
             }
             StoreRequest::CountPartitionHints { partition } => {
                 self.enqueue_ordered_read(
                     partition,
                     OrderedRead::CountPartitionHints(partition),
-                    done,
+                    callback,
                 );
             }
-            StoreRequest::ReadBucketLeaves { partition, buckets, width, limit } => {
-                let bulk_read = BulkRead::MerkleLeaves { buckets, width, limit };
-                self.enqueue_bulk_read(partition, bulk_read, done);
+            StoreRequest::ReadBucketLeaves { partition, buckets, width: bucket_count, limit } => {
+                let bulk_read = BulkRead::MerkleLeaves { buckets, bucket_count, limit };
+                self.enqueue_bulk_read(partition, bulk_read, callback);
             }
             StoreRequest::ReadMany { partition, keys, max_bytes } => {
-                self.enqueue_bulk_read(partition, BulkRead::ReadMany { keys, max_bytes }, done)
+                self.enqueue_bulk_read(partition, BulkRead::ReadMany { keys, max_bytes }, callback)
             }
             StoreRequest::Scan { partition, scan } => {
-                self.enqueue_bulk_read(partition, BulkRead::Scan(scan), done);
+                self.enqueue_bulk_read(partition, BulkRead::Scan(scan), callback);
             }
-            StoreRequest::ReadChanges { params: request, class, max_bytes } => {
-                self.enqueue_read(ReadQuery::Changes {
+            StoreRequest::ReadChanges { params: request, replication_factor, max_bytes } => self
+                .enqueue_read(ReadQuery::Changes {
                     request,
-                    class,
+                    replication_factor,
                     max_bytes,
-                    responder: Responder(Some(done)),
-                })
-            }
+                    responder: Responder(Some(callback)),
+                }),
             StoreRequest::SetChangeRetention(retention) => {
                 if let Some(strict) = self.strict.get() {
                     let expire_changes =
@@ -154,39 +154,40 @@ impl SqliteStore {
                 }
                 let writes =
                     (0..file_count).map(|_| WriteOp::SetChangeRetention(retention.clone()));
-                self.write_to_all_files(writes, done, |shared, heads| {
+                self.write_to_all_files(writes, callback, |shared, last_sequences| {
                     StoreReply::RetentionApplied(ChangeLogPosition {
                         log_id: shared.incarnation.load(Ordering::SeqCst),
-                        sequences: heads,
+                        sequences: last_sequences,
                     })
                 });
             }
             StoreRequest::RecordSyncPoints { peer_log_id, period, sync_points } => {
                 let writes = (0..file_count as u32).map(|file| {
-                    let agreed = sync_points.iter().copied();
-                    let in_this_file = agreed
-                        .filter(|agreed| file_for_partition(agreed.partition, file_count) == file);
+                    let sync_point = sync_points.iter().copied();
+                    let file_sync_points = sync_point.filter(|sync_point| {
+                        file_for_partition(sync_point.partition, file_count) == file
+                    });
                     WriteOp::RecordSyncPoints {
                         peer_log_id,
                         period,
-                        sync_points: in_this_file.collect(),
+                        sync_points: file_sync_points.collect(),
                     }
                 });
-                self.write_to_all_files(writes, done, |_, _| StoreReply::Done);
+                self.write_to_all_files(writes, callback, |_, _| StoreReply::Done);
             }
             StoreRequest::ExpireIdempotencyKeys { starts_period: rotate } => {
                 let writes = (0..file_count).map(|_| WriteOp::ExpireEvictedKeys { rotate });
-                self.write_to_all_files(writes, done, |_, has_more_flags| {
+                self.write_to_all_files(writes, callback, |_, has_more_flags| {
                     StoreReply::Count(has_more_flags.into_iter().sum())
                 });
             }
             StoreRequest::DeleteCorruptRows { partition, keys } => {
-                let change = WriteOp::PurgeCorruptRows { partition, keys };
-                self.enqueue_write(file_for_partition(partition, file_count), change, done);
+                let write_op = WriteOp::PurgeCorruptRows { partition, keys };
+                self.enqueue_write(file_for_partition(partition, file_count), write_op, callback);
             }
             StoreRequest::DeleteRows { partition, items, hints } => {
-                let change = WriteOp::PurgeRows { partition, items, hints };
-                self.enqueue_write(file_for_partition(partition, file_count), change, done);
+                let write_op = WriteOp::PurgeRows { partition, items, hints };
+                self.enqueue_write(file_for_partition(partition, file_count), write_op, callback);
             }
         }
     }

@@ -18,15 +18,17 @@ use rusqlite::{Connection, OptionalExtension};
 use super::files::file;
 use super::write_path::statements::{LazyStatement, WriterState};
 
-/// Maximum number of evicted idempotency keys per generation and file. At about 40 bytes per key,
-/// all generations total at most 250 MB. This sustains 7,000 evictions per second.
+/// Maximum number of evicted idempotency keys per generation (time bucket) and database file. At
+/// about 40 bytes per key, all generations total at most 250 MB. This sustains 7,000 evictions per
+/// second.
 const MAX_KEYS_PER_GENERATION: u64 = 1 << 21;
 
-/// Number of expired keys deleted per batch, once a second. A batch takes the writer a few
-/// milliseconds and outpaces the supported insert rate.
+/// Number of expired idempotency keys deleted per batch, once a second. A batch takes the writer a
+/// few milliseconds and deletes more keys than can be inserted in a second.
 const EXPIRY_BATCH_SIZE: i64 = 8_192;
 
-/// Name of the store property that holds the current generation of evicted idempotency keys.
+/// Name of the store property that holds the current generation (time bucket number) of evicted
+/// idempotency keys.
 const GENERATION_PROPERTY: &str = "older_keys_turn";
 
 const SCHEMA: &str = "
@@ -37,27 +39,28 @@ const SCHEMA: &str = "
         at_us INTEGER NOT NULL,
         PRIMARY KEY(turn, key, request)) WITHOUT ROWID";
 
-/// Looks up an idempotency key in all retained generations. Includes the next generation, which may
-/// have started since the reader loaded the current one.
+/// Looks up an idempotency key in all retained generations (time buckets). Includes the next
+/// generation, in case the reader's generation number is stale.
 pub const SELECT_KEY_SQL: &str = "SELECT key, request, at_us FROM older_keys
     WHERE turn IN (?1 + 1, ?1, ?1 - 1, ?1 - 2) AND key = ?2";
 
 pub const INSERT_KEY_SQL: &str =
     "INSERT OR REPLACE INTO older_keys(turn, key, request, at_us) VALUES(?1, ?2, ?3, ?4)";
 
-/// Returns the file's current generation of evicted idempotency keys, or 0 if the table does not
-/// exist.
+/// Returns the file's current generation (time bucket number) of evicted idempotency keys, or 0 if
+/// their table does not exist.
 pub fn current_generation(connection: &Connection) -> rusqlite::Result<u64> {
-    let has_table = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'older_keys'";
-    if connection.prepare(has_table)?.exists([])? {
+    let table_exists_sql =
+        "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'older_keys'";
+    if connection.prepare(table_exists_sql)?.exists([])? {
         Ok(file::get_property(connection, GENERATION_PROPERTY)?.unwrap_or(1))
     } else {
         Ok(0)
     }
 }
 
-/// Returns the stored records for the given idempotency keys. `generation` is the file's current
-/// generation.
+/// Returns the stored records for the given idempotency keys, searching the time buckets around the
+/// file's current `generation`.
 pub fn find_keys(
     statement: &mut rusqlite::Statement<'_>,
     generation: u64,
@@ -80,16 +83,17 @@ pub fn find_keys(
 /// The writer thread's cached state of the table of evicted idempotency keys.
 #[derive(Clone, Copy, Debug)]
 pub struct EvictedKeysState {
-    /// The current generation, or 0 if no idempotency key has been evicted yet.
+    /// The number of the time bucket that receives evicted idempotency keys, or 0 if none has been
+    /// evicted yet.
     pub generation: u64,
-    /// Number of idempotency keys evicted in the current generation.
-    count: u64,
+    /// Number of idempotency keys evicted in the current generation (time bucket).
+    key_count: u64,
 }
 
 impl EvictedKeysState {
     fn read(connection: &Connection) -> rusqlite::Result<Self> {
         let generation = current_generation(connection)?;
-        let count = match generation {
+        let key_count = match generation {
             0 => 0,
             generation => connection.query_row(
                 "SELECT count(*) FROM older_keys WHERE turn = ?1",
@@ -97,19 +101,19 @@ impl EvictedKeysState {
                 |row| row.get::<_, i64>(0),
             )?,
         };
-        let count = count.cast_unsigned();
-        Ok(EvictedKeysState { generation, count })
+        let key_count = key_count.cast_unsigned();
+        Ok(EvictedKeysState { generation, key_count })
     }
 
     fn start_generation(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         self.generation += 1;
-        self.count = 0;
+        self.key_count = 0;
         file::set_property(connection, GENERATION_PROPERTY, self.generation)
     }
 }
 
-/// Returns the writer's cached generation and key count, loading them on first use and after a
-/// failure.
+/// Returns the writer's cached [`EvictedKeysState`], loading it from the database on first use and
+/// after a failure.
 fn cached_state(writer: &mut WriterState<'_>) -> rusqlite::Result<EvictedKeysState> {
     match writer.evicted_keys {
         Some(state) => Ok(state),
@@ -138,7 +142,7 @@ pub fn insert_keys(writer: &mut WriterState<'_>, keys: &[EvictedKey]) -> rusqlit
         connection.execute_batch(SCHEMA)?;
         state.start_generation(connection)?;
     }
-    if state.count >= MAX_KEYS_PER_GENERATION {
+    if state.key_count >= MAX_KEYS_PER_GENERATION {
         tracing::warn!(
             "too many idempotency keys on hot items: the oldest will expire in under ten minutes"
         );
@@ -153,13 +157,13 @@ pub fn insert_keys(writer: &mut WriterState<'_>, keys: &[EvictedKey]) -> rusqlit
             key.written_at_us.cast_signed(),
         ))?;
     }
-    state.count += keys.len() as u64;
+    state.key_count += keys.len() as u64;
     writer.evicted_keys = Some(state);
     Ok(())
 }
 
-/// Starts a new generation if `rotate` is set, and deletes one batch of keys from expired
-/// generations. Returns whether more remain.
+/// Deletes one batch of expired idempotency keys, first starting a new generation (time bucket) if
+/// `rotate` is set. Returns whether more expired keys remain.
 pub fn expire_keys(writer: &mut WriterState<'_>, rotate: bool) -> rusqlite::Result<bool> {
     let connection = writer.statements.connection;
     let mut state = cached_state(writer)?;

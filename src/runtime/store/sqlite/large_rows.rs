@@ -117,28 +117,28 @@ mod tests {
     fn large_rows_are_tracked_until_they_shrink() {
         let tracker = LargeRowTracker::default();
         let key = |name: &[u8]| ItemKey::new(TableId(1), name, None);
-        let (one, other, mib) = (key(b"one"), key(b"other"), 1 << 20);
+        let (first_key, second_key, mib) = (key(b"one"), key(b"other"), 1 << 20);
         let sizes_mib = || {
             let max_bytes = tracker.max_large_row_bytes(TableId(1));
             (
-                tracker.large_row_bytes(&one) >> 20,
-                tracker.large_row_bytes(&other) >> 20,
+                tracker.large_row_bytes(&first_key) >> 20,
+                tracker.large_row_bytes(&second_key) >> 20,
                 max_bytes >> 20,
             )
         };
-        tracker.record_write(&one, 100);
+        tracker.record_write(&first_key, 100);
         assert_eq!(sizes_mib(), (0, 0, 0));
-        tracker.record_read(&one, 5 * mib);
-        tracker.record_write(&other, 9 * mib);
+        tracker.record_read(&first_key, 5 * mib);
+        tracker.record_write(&second_key, 9 * mib);
         assert_eq!(sizes_mib(), (5, 9, 9));
-        tracker.record_read(&one, 100);
+        tracker.record_read(&first_key, 100);
         assert_eq!(sizes_mib(), (5, 9, 9), "the read may have been stale");
-        tracker.record_write(&other, 2 * mib);
+        tracker.record_write(&second_key, 2 * mib);
         assert_eq!(sizes_mib(), (5, 2, 5));
-        tracker.record_write(&one, 100);
-        tracker.record_write(&one, 100);
+        tracker.record_write(&first_key, 100);
+        tracker.record_write(&first_key, 100);
         assert_eq!(sizes_mib(), (0, 2, 2));
-        tracker.record_write(&other, 0);
+        tracker.record_write(&second_key, 0);
         assert_eq!(sizes_mib(), (0, 0, 0));
         assert_eq!(tracker.max_large_row_bytes(TableId(2)), 0);
         assert_eq!(tracker.tracked_count.load(Ordering::Relaxed), 0);

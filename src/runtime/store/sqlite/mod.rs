@@ -86,16 +86,16 @@ pub(crate) struct Responder(Option<ReplyCallback>);
 
 impl Responder {
     pub(crate) fn send(mut self, reply: Result<StoreReply, StoreError>) {
-        if let Some(done) = self.0.take() {
-            done(reply);
+        if let Some(callback) = self.0.take() {
+            callback(reply);
         }
     }
 }
 
 impl Drop for Responder {
     fn drop(&mut self) {
-        if let Some(done) = self.0.take() {
-            done(Err(closed_error()));
+        if let Some(callback) = self.0.take() {
+            callback(Err(closed_error()));
         }
     }
 }
@@ -120,10 +120,11 @@ pub(crate) struct SharedState {
     large_rows: LargeRowTracker,
     disk_space: DiskSpaceMonitor,
     /// Per database file: the recently inserted rows that are not in the on-disk key index yet.
-    unindexed: Vec<UnindexedRows>,
+    unindexed_rows: Vec<UnindexedRows>,
     /// Per database file: the change log sequence number of the last committed write.
     last_change_sequences: Vec<AtomicU64>,
-    /// Per database file: the current generation of its table of evicted idempotency keys.
+    /// Per database file: the generation (time bucket) to which evicted idempotency keys are
+    /// currently added.
     evicted_key_generations: Vec<AtomicU64>,
     /// Per database file: the bytes in free pages, which new writes can reuse.
     free_bytes: Vec<AtomicU64>,
@@ -180,7 +181,8 @@ pub struct SqliteStore {
     /// Queue of background multi-row reads, served by a dedicated thread.
     bulk_read_queue: Arc<Queue<ReadQuery>>,
     inline_readers: Arc<InlineReaders>,
-    /// The nested store for strict tables. Always empty in the nested store itself.
+    /// The separate `SqliteStore` that holds strict tables, created on first use. Unused when
+    /// `self` is that store.
     strict: LazyStrictStore,
     threads: Mutex<Option<StoreThreads>>,
 }
@@ -207,16 +209,16 @@ impl SqliteStore {
         let dedup_table = DedupTable::default();
         let strict = strict::open_or_prepare(&databases[0].0, &dedup_table, &options, kind)?;
         let mut connections = Vec::new();
-        let mut unindexed = Vec::new();
+        let mut unindexed_rows = Vec::new();
         let mut last_change_sequences = Vec::new();
         let mut evicted_key_generations = Vec::new();
-        for ((connection, loaded), file) in databases.into_iter().zip(0..) {
+        for ((connection, index_state), file) in databases.into_iter().zip(0..) {
             let sqlite_error = |source| OpenError::sqlite_error(&file::path(dir, file), source);
             let last_change_sequence = change_log::open(&connection).map_err(sqlite_error)?;
             evicted_key_generations
                 .push(evicted_keys::current_generation(&connection).map_err(sqlite_error)?.into());
-            connections.push((connection, loaded.next_row_id, last_change_sequence));
-            unindexed.push(loaded.unindexed);
+            connections.push((connection, index_state.next_row_id, last_change_sequence));
+            unindexed_rows.push(index_state.unindexed_rows);
             last_change_sequences.push(AtomicU64::new(last_change_sequence));
         }
         let shared = Arc::new(SharedState {
@@ -232,7 +234,7 @@ impl SqliteStore {
             state_hashes: StateHashCache::default(),
             large_rows: LargeRowTracker::default(),
             disk_space: DiskSpaceMonitor::new(dir),
-            unindexed,
+            unindexed_rows,
             last_change_sequences,
             evicted_key_generations,
             free_bytes: (0..file_count).map(|_| AtomicU64::new(0)).collect(),
@@ -372,31 +374,31 @@ impl SqliteStore {
 
     fn set_property(&self, (name, value): (&'static str, u64)) -> Result<(), StoreError> {
         let (sender, receiver) = mpsc::sync_channel(1);
-        let done = move |reply| {
+        let callback = move |reply| {
             if sender.send(reply).is_err() {
                 tracing::debug!("caller stopped waiting for a store property update");
             }
         };
-        self.enqueue_write(0, WriteOp::SetProperty(name, value), Box::new(done));
+        self.enqueue_write(0, WriteOp::SetProperty(name, value), Box::new(callback));
         let reply = receiver.recv().unwrap_or_else(|_| Err(closed_error()));
         reply.map(drop)
     }
 
-    fn enqueue_write(&self, file: u32, change: WriteOp, done: ReplyCallback) {
-        self.enqueue_writer_job(file, WriterRequest::Write(change), Responder(Some(done)));
+    fn enqueue_write(&self, file: u32, change: WriteOp, callback: ReplyCallback) {
+        self.enqueue_writer_job(file, WriterRequest::Write(change), Responder(Some(callback)));
     }
 
     fn enqueue_ordered_read(
         &self,
         partition: Partition,
         ordered_read: OrderedRead,
-        done: ReplyCallback,
+        callback: ReplyCallback,
     ) {
         let file = file_for_partition(partition, self.write_queues.len());
         self.enqueue_writer_job(
             file,
             WriterRequest::OrderedRead(ordered_read),
-            Responder(Some(done)),
+            Responder(Some(callback)),
         );
     }
 
@@ -409,11 +411,16 @@ impl SqliteStore {
         }
     }
 
-    fn enqueue_bulk_read(&self, partition: Partition, bulk_read: BulkRead, done: ReplyCallback) {
+    fn enqueue_bulk_read(
+        &self,
+        partition: Partition,
+        bulk_read: BulkRead,
+        callback: ReplyCallback,
+    ) {
         self.enqueue_read(ReadQuery::BulkRead {
             partition,
             bulk_read,
-            responder: Responder(Some(done)),
+            responder: Responder(Some(callback)),
         });
     }
 
@@ -422,8 +429,8 @@ impl SqliteStore {
             ReadQuery::BulkRead { bulk_read: BulkRead::Scan(scan), .. } if scan.high_priority => {
                 &self.read_queue
             }
-            ReadQuery::BulkRead { bulk_read: BulkRead::StrictScan(listing), .. }
-                if !listing.background =>
+            ReadQuery::BulkRead { bulk_read: BulkRead::StrictScan(scan), .. }
+                if !scan.background =>
             {
                 &self.read_queue
             }
@@ -452,19 +459,19 @@ impl SqliteStore {
     }
 
     /// Queues the deletion of delivered hints. Fails unless they are all in the same database file.
-    fn drop_hints(&self, mut hints: Vec<DeliveredHint>, done: ReplyCallback) {
+    fn drop_hints(&self, mut hints: Vec<DeliveredHint>, callback: ReplyCallback) {
         // Ignore invalid hint ids: a hint is always stored in the same file as its item.
-        let files = self.write_queues.len();
-        hints.retain(|(id, partition, ..)| id.file == file_for_partition(*partition, files));
+        let file_count = self.write_queues.len();
+        hints.retain(|(id, partition, ..)| id.file == file_for_partition(*partition, file_count));
         let Some(file) = hints.first().map(|hint| hint.0.file) else {
-            return done(Ok(StoreReply::RowsDeleted(vec![])));
+            return callback(Ok(StoreReply::RowsDeleted(vec![])));
         };
         if hints.iter().any(|hint| hint.0.file != file) {
-            return done(Err(StoreError::Io(
+            return callback(Err(StoreError::Io(
                 "cannot drop hints of several files in one request".into(),
             )));
         }
-        self.enqueue_write(file, WriteOp::DropHints(hints), done);
+        self.enqueue_write(file, WriteOp::DropHints(hints), callback);
     }
 
     /// Closes the queues and waits for the threads to finish the queued requests.
@@ -527,12 +534,12 @@ impl<T> Drop for QueuePanicGuard<T> {
 }
 
 impl Store for SqliteStore {
-    fn submit(&self, request: StoreRequest, done: ReplyCallback) {
-        self.dispatch(request, done);
+    fn submit(&self, request: StoreRequest, callback: ReplyCallback) {
+        self.dispatch(request, callback);
     }
 
     fn try_read_inline(&self, request: &StoreRequest) -> Option<Result<StoreReply, StoreError>> {
-        let (partition, key, part) = match request {
+        let (partition, key, projection) = match request {
             StoreRequest::Strict(StrictStoreRequest::Read { group, key, request_id }) => {
                 let item = (*group, key);
                 return self.strict.get()?.inline_readers.read_strict(item, *request_id);
@@ -548,17 +555,17 @@ impl Store for SqliteStore {
             ),
             _ => return None,
         };
-        self.inline_readers.read(partition, key, part)
+        self.inline_readers.read(partition, key, projection)
     }
 
     fn large_row_bytes(&self, key: &ItemKey) -> u64 {
-        let strict = self.strict.get().map(|store| store.large_row_bytes(key));
-        self.shared.large_rows.large_row_bytes(key).max(strict.unwrap_or_default())
+        let strict_row_bytes = self.strict.get().map(|store| store.large_row_bytes(key));
+        self.shared.large_rows.large_row_bytes(key).max(strict_row_bytes.unwrap_or_default())
     }
 
     fn largest_row_bytes(&self, table: TableId) -> u64 {
-        let strict = self.strict.get().map(|store| store.largest_row_bytes(table));
-        self.shared.large_rows.max_large_row_bytes(table).max(strict.unwrap_or_default())
+        let strict_row_bytes = self.strict.get().map(|store| store.largest_row_bytes(table));
+        self.shared.large_rows.max_large_row_bytes(table).max(strict_row_bytes.unwrap_or_default())
     }
 
     fn incarnation(&self) -> u64 {

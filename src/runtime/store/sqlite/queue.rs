@@ -21,7 +21,7 @@ struct QueueState<T> {
     bytes: usize,
     /// Number of blocked consumers. If it is zero, a push skips the wake-up system call.
     waiting_consumers: usize,
-    closed: bool,
+    is_closed: bool,
 }
 
 /// The reason that a push was rejected. Contains the rejected item.
@@ -38,7 +38,7 @@ impl<T> Queue<T> {
                 items: VecDeque::new(),
                 bytes: 0,
                 waiting_consumers: 0,
-                closed: false,
+                is_closed: false,
             }),
             not_empty: Condvar::new(),
             max_items,
@@ -53,19 +53,19 @@ impl<T> Queue<T> {
     /// Enqueues an item whose approximate size is `bytes`. Fails if the queue is full or closed.
     pub fn push(&self, item: T, bytes: usize) -> Result<(), PushError<T>> {
         let mut inner = self.inner();
-        if inner.closed {
+        if inner.is_closed {
             return Err(PushError::Closed(item));
         }
-        let too_long = inner.items.len() >= self.max_items;
-        let too_large = inner.bytes.saturating_add(bytes) > self.max_bytes;
-        if too_long || (too_large && !inner.items.is_empty()) {
+        let exceeds_item_limit = inner.items.len() >= self.max_items;
+        let exceeds_byte_limit = inner.bytes.saturating_add(bytes) > self.max_bytes;
+        if exceeds_item_limit || (exceeds_byte_limit && !inner.items.is_empty()) {
             return Err(PushError::Full(item));
         }
         inner.bytes += bytes;
         inner.items.push_back((item, bytes));
-        let wake = inner.waiting_consumers > 0;
+        let has_waiters = inner.waiting_consumers > 0;
         drop(inner);
-        if wake {
+        if has_waiters {
             self.not_empty.notify_one();
         }
         Ok(())
@@ -76,7 +76,7 @@ impl<T> Queue<T> {
     pub fn pop_batch(&self, max_count: usize, batch: &mut VecDeque<T>) -> bool {
         let mut inner = self.inner();
         while inner.items.is_empty() {
-            if inner.closed {
+            if inner.is_closed {
                 return false;
             }
             inner.waiting_consumers += 1;
@@ -102,7 +102,7 @@ impl<T> Queue<T> {
         batch: &mut VecDeque<T>,
     ) -> bool {
         let mut inner = self.inner();
-        if inner.items.is_empty() && !inner.closed {
+        if inner.items.is_empty() && !inner.is_closed {
             inner.waiting_consumers += 1;
             let wait_result = self.not_empty.wait_timeout(inner, timeout);
             inner = wait_result.expect("no code panics under this lock").0;
@@ -120,14 +120,14 @@ impl<T> Queue<T> {
 
     /// Rejects further pushes. Items that are already queued are still delivered.
     pub fn close(&self) {
-        self.inner().closed = true;
+        self.inner().is_closed = true;
         self.not_empty.notify_all();
     }
 
     /// Closes the queue and returns the queued items. Used when the consumer thread has failed.
     pub fn close_and_drain(&self) -> VecDeque<(T, usize)> {
         let mut inner = self.inner();
-        inner.closed = true;
+        inner.is_closed = true;
         inner.bytes = 0;
         std::mem::take(&mut inner.items)
     }
@@ -142,16 +142,16 @@ mod tests {
         let queue = Queue::new(2, 10);
         assert!(queue.push('a', 11).is_ok());
         assert!(matches!(queue.push('b', 1), Err(PushError::Full('b'))));
-        let mut popped = VecDeque::new();
-        assert!(queue.pop_batch(9, &mut popped));
+        let mut popped_items = VecDeque::new();
+        assert!(queue.pop_batch(9, &mut popped_items));
         assert!(queue.push('c', 5).is_ok());
         assert!(queue.push('d', 5).is_ok());
         assert!(matches!(queue.push('e', 0), Err(PushError::Full('e'))));
         queue.close();
         assert!(matches!(queue.push('f', 0), Err(PushError::Closed('f'))));
-        assert!(queue.pop_batch(1, &mut popped));
-        assert!(queue.pop_batch(1, &mut popped));
-        assert!(!queue.pop_batch(1, &mut popped));
-        assert_eq!(popped, ['a', 'c', 'd']);
+        assert!(queue.pop_batch(1, &mut popped_items));
+        assert!(queue.pop_batch(1, &mut popped_items));
+        assert!(!queue.pop_batch(1, &mut popped_items));
+        assert_eq!(popped_items, ['a', 'c', 'd']);
     }
 }

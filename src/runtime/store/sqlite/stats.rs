@@ -16,11 +16,12 @@ impl SqliteStore {
             commits: shared.commits.load(Ordering::Relaxed),
             changes: shared.committed_changes.load(Ordering::Relaxed),
             corrupt_rows: shared.corrupt_rows.load(Ordering::Relaxed),
-            unindexed_rows: shared.unindexed.iter().map(|rows| rows.count() as u64).sum(),
+            unindexed_rows: shared.unindexed_rows.iter().map(|rows| rows.count() as u64).sum(),
             reusable_bytes: shared.free_bytes.iter().map(|free| free.load(Ordering::Relaxed)).sum(),
             wal_bytes: (0..shared.file_count)
                 .map(|file_index| file::wal_path(&self.data_dir, file_index))
-                // The WAL files do not exist once the store is closed.
+                // Count a missing WAL file as 0 bytes: the WAL files are removed when the store is
+                // closed.
                 .map(|wal| std::fs::metadata(wal).map_or(0, |wal| wal.len()))
                 .sum(),
             file_bytes: (0..shared.file_count)
@@ -37,8 +38,8 @@ impl SqliteStore {
         for (bucket, count) in stats.batch_size_histogram.iter_mut().zip(&shared.batch_sizes) {
             *bucket = count.load(Ordering::Relaxed);
         }
-        if let Some(strict) = self.strict.get() {
-            add_stats(&mut stats, &strict.collect_stats());
+        if let Some(strict_store) = self.strict.get() {
+            add_stats(&mut stats, &strict_store.collect_stats());
         }
         stats
     }

@@ -24,17 +24,18 @@ fn dir() -> TempDir {
     TempDir::new().expect("a directory")
 }
 
-fn options(dir: &Path, files: u32, fresh_incarnation: u64) -> StoreOptions {
+fn options(dir: &Path, file_count: u32, fresh_incarnation: u64) -> StoreOptions {
     StoreOptions {
-        file_count: Some(files),
-        // Use a tiny limit, so that nearly every write triggers deferred indexing.
+        file_count: Some(file_count),
+        // Allow only three unindexed rows, so that nearly every write makes the store add rows to
+        // its on-disk key index.
         max_unindexed_rows: 3,
         ..StoreOptions::new(dir, fresh_incarnation)
     }
 }
 
-fn open(dir: &TempDir, files: u32) -> Arc<SqliteStore> {
-    SqliteStore::open(options(dir.path(), files, 7)).expect("opens")
+fn open(dir: &TempDir, file_count: u32) -> Arc<SqliteStore> {
+    SqliteStore::open(options(dir.path(), file_count, 7)).expect("opens")
 }
 
 /// Opens a separate connection to a database file, as an external tool would.
@@ -67,8 +68,8 @@ impl SqliteStore {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         let update = "UPDATE items SET row = ?3 WHERE partition = ?1 AND key = ?2";
-        let changed = connection.execute(update, (item.0, item.1, bytes));
-        assert_eq!(changed, Ok(1));
+        let updated_row_count = connection.execute(update, (item.0, item.1, bytes));
+        assert_eq!(updated_row_count, Ok(1));
         // Invalidate the cached hash and the open snapshots, so that the next read sees the
         // corruption.
         self.shared.state_hashes.set(partition, key, None);
@@ -83,8 +84,8 @@ fn submit_async(
     request: StoreRequest,
 ) -> mpsc::Receiver<Result<StoreReply, StoreError>> {
     let (sender, receiver) = mpsc::channel();
-    let done = move |reply| sender.send(reply).expect("the test waits");
-    store.submit(request, Box::new(done));
+    let on_reply = move |reply| sender.send(reply).expect("the test waits");
+    store.submit(request, Box::new(on_reply));
     receiver
 }
 
@@ -95,8 +96,8 @@ fn acquire_write_lock(dir: &TempDir) -> Connection {
     connection
 }
 
-/// Waits until the writer has dequeued all submitted writes. If the write lock is held, the writer
-/// then blocks on them.
+/// Waits until the writer thread has dequeued all submitted writes. If the test holds the SQLite
+/// write lock, the writer then blocks before executing those writes.
 fn wait_until_dequeued(store: &SqliteStore) {
     while store.stats().write_queue_depth > 0 {
         std::thread::yield_now();
@@ -117,13 +118,14 @@ fn corrupt_row_is_an_error_and_does_not_affect_other_rows() {
     let write_lock = acquire_write_lock(&dir);
     let first = submit_async(&store, update(0, "c", blind_write("three", 1), vec![]));
     wait_until_dequeued(&store);
-    let corrupt = submit_async(&store, update(0, "a", blind_write("x", 1), vec![NodeId(2)]));
-    let intact = submit_async(&store, update(0, "b", blind_write("four", 1), vec![]));
+    let corrupt_row_reply =
+        submit_async(&store, update(0, "a", blind_write("x", 1), vec![NodeId(2)]));
+    let intact_row_reply = submit_async(&store, update(0, "b", blind_write("four", 1), vec![]));
     drop(write_lock);
     assert!(first.recv().expect("answered").is_ok());
-    let rejected = corrupt.recv().expect("answered");
-    assert!(matches!(rejected, Err(StoreError::Corrupt(_))));
-    assert!(intact.recv().expect("answered").is_ok());
+    let rejected_result = corrupt_row_reply.recv().expect("answered");
+    assert!(matches!(rejected_result, Err(StoreError::Corrupt(_))));
+    assert!(intact_row_reply.recv().expect("answered").is_ok());
     assert_eq!(values(&*store, 0, "b"), ["four", "two"]);
     assert_eq!(list_hints(&*store, NodeId(2), 9), []);
     assert!(store.stats().corrupt_rows >= 2);
@@ -147,15 +149,15 @@ fn sqlite_error_fails_only_the_affected_write() {
     let first = submit_async(&store, update(0, "a", blind_write("1", 1), vec![]));
     wait_until_dequeued(&store);
     let target = NodeId(2);
-    let before = submit_async(&store, update(0, "a", blind_write("2", 1), vec![]));
-    let bad = submit_async(&store, update(0, "bad", blind_write("x", 1), vec![target]));
-    let after = submit_async(&store, update(0, "b", blind_write("3", 1), vec![target]));
+    let earlier_write = submit_async(&store, update(0, "a", blind_write("2", 1), vec![]));
+    let failing_write = submit_async(&store, update(0, "bad", blind_write("x", 1), vec![target]));
+    let later_write = submit_async(&store, update(0, "b", blind_write("3", 1), vec![target]));
     drop(write_lock);
-    for good in [first, before, after] {
-        assert!(good.recv().expect("answered").is_ok());
+    for successful_write in [first, earlier_write, later_write] {
+        assert!(successful_write.recv().expect("answered").is_ok());
     }
-    let rejected = bad.recv().expect("answered");
-    assert!(matches!(rejected, Err(StoreError::Io(_))), "{rejected:?}");
+    let rejected_result = failing_write.recv().expect("answered");
+    assert!(matches!(rejected_result, Err(StoreError::Io(_))), "{rejected_result:?}");
     assert_eq!(values(&*store, 0, "a"), ["1", "2"]);
     assert_eq!(values(&*store, 0, "b"), ["3"]);
     assert_eq!(read(&*store, 0, "bad"), Ok(None));
@@ -175,28 +177,31 @@ fn hints_are_listed_round_robin_across_files() {
         execute(&*store, update(partition, &name, blind_write("x", 1), vec![target]))
             .expect("writes");
     }
-    let listed = list_hints(&*store, target, 6);
-    assert_eq!(listed.len(), 6);
-    let files: std::collections::BTreeSet<u32> = listed.iter().map(|hint| hint.id.file).collect();
+    let listed_hints = list_hints(&*store, target, 6);
+    assert_eq!(listed_hints.len(), 6);
+    let files: std::collections::BTreeSet<u32> =
+        listed_hints.iter().map(|hint| hint.id.file).collect();
     assert_eq!(files.len(), 3, "no file waits for another");
-    let all = list_hints(&*store, target, 99);
-    assert_eq!(all.len(), 12);
-    let mut drops = vec![Vec::new(); 3];
-    for hint in all {
+    let all_hints = list_hints(&*store, target, 99);
+    assert_eq!(all_hints.len(), 12);
+    let mut hints_by_file = vec![Vec::new(); 3];
+    for hint in all_hints {
         let row = hint.row.expect("the row is there");
-        let file = &mut drops[hint.id.file as usize];
+        let file = &mut hints_by_file[hint.id.file as usize];
         file.push((hint.id, hint.partition, hint.key, Some(row.set.hash())));
     }
-    // Dropping hints of several files in one request is rejected, because one reply cannot be
-    // ordered with each file's writes.
-    let mixed = drops.concat();
-    let rejected = execute(&*store, StoreRequest::DropHints { hints: mixed });
-    assert!(matches!(rejected, Err(StoreError::Io(_))), "{rejected:?}");
+    // The store rejects a `DropHints` request that spans several database files: each file has its
+    // own writer, so a single reply could not be ordered with the writes of every file.
+    let hints_from_all_files = hints_by_file.concat();
+    let rejected_result = execute(&*store, StoreRequest::DropHints { hints: hints_from_all_files });
+    assert!(matches!(rejected_result, Err(StoreError::Io(_))), "{rejected_result:?}");
     assert_eq!(list_hints(&*store, target, 99).len(), 12);
-    for hints in drops {
+    for hints in hints_by_file {
         let count = hints.len();
-        let dropped = execute(&*store, StoreRequest::DropHints { hints });
-        assert!(matches!(dropped, Ok(StoreReply::RowsDeleted(removed)) if removed.len() == count));
+        let drop_result = execute(&*store, StoreRequest::DropHints { hints });
+        assert!(
+            matches!(drop_result, Ok(StoreReply::RowsDeleted(removed)) if removed.len() == count)
+        );
     }
     assert_eq!(list_hints(&*store, target, 99), []);
     for partition in 0..3 {
@@ -238,19 +243,19 @@ fn full_disk_rejects_writes_and_serves_reads() {
     })
     .expect("opens");
     let value = "x".repeat(8 * 1024);
-    let rejected = (0..100).find_map(|number| {
+    let rejected_result = (0..100).find_map(|number| {
         let name = format!("item {number}");
         let reply = execute(&*store, update(0, &name, blind_write(&value, 1), vec![NodeId(2)]));
         reply.err().map(|error| (name, error))
     });
-    let (name, error) = rejected.expect("100 items of 8 KiB do not fit 256 KiB");
+    let (name, error) = rejected_result.expect("100 items of 8 KiB do not fit 256 KiB");
     assert_eq!(error, StoreError::Full);
     assert_eq!(read(&*store, 0, &name), Ok(None));
     assert_eq!(values(&*store, 0, "item 0").len(), 1);
-    // The rejected write left no hint behind, and it succeeds once space is freed.
-    let listed = list_hints(&*store, NodeId(2), 999);
-    assert!(listed.iter().all(|hint| hint.row.is_some()));
-    let all = listed
+    // The rejected write stored no hint, and the same write succeeds once disk space is freed.
+    let listed_hints = list_hints(&*store, NodeId(2), 999);
+    assert!(listed_hints.iter().all(|hint| hint.row.is_some()));
+    let all = listed_hints
         .into_iter()
         .map(|hint| {
             let row = hint.row.expect("was asserted");
@@ -295,20 +300,23 @@ fn data_survives_clean_shutdown() {
 
 #[test]
 fn unclean_shutdown_without_fsync_renews_incarnation() {
-    let incarnation_after_reopen = |first: Durability, clean: bool, second: Durability| {
-        let dir = dir();
-        let options_with =
-            |durability, fresh| StoreOptions { durability, ..options(dir.path(), 2, fresh) };
-        let store = SqliteStore::open(options_with(first, 7)).expect("opens");
-        put(&*store, 1, "a", "one");
-        if clean {
-            store.close();
-        }
-        drop(store);
-        let store = SqliteStore::open(options_with(second, 8)).expect("opens");
-        assert_eq!(values(&*store, 1, "a"), ["one"]);
-        store.incarnation()
-    };
+    let incarnation_after_reopen =
+        |initial_durability: Durability, clean_shutdown: bool, reopen_durability: Durability| {
+            let dir = dir();
+            let options_with = |durability, fresh_incarnation| StoreOptions {
+                durability,
+                ..options(dir.path(), 2, fresh_incarnation)
+            };
+            let store = SqliteStore::open(options_with(initial_durability, 7)).expect("opens");
+            put(&*store, 1, "a", "one");
+            if clean_shutdown {
+                store.close();
+            }
+            drop(store);
+            let store = SqliteStore::open(options_with(reopen_durability, 8)).expect("opens");
+            assert_eq!(values(&*store, 1, "a"), ["one"]);
+            store.incarnation()
+        };
     use Durability::{Commit, Os};
     assert_eq!(incarnation_after_reopen(Commit, true, Commit), 7);
     assert_eq!(incarnation_after_reopen(Commit, false, Commit), 7);
@@ -356,10 +364,10 @@ fn acknowledged_writes_survive_crash() {
             }
         })
     };
-    let mut acknowledged = 0;
+    let mut last_acked_item = 0;
     for crash_point in [50, 450, 560] {
-        while acknowledged < crash_point {
-            acknowledged = receiver.recv().expect("the writer is running");
+        while last_acked_item < crash_point {
+            last_acked_item = receiver.recv().expect("the writer is running");
         }
         // Hold the write locks to prevent commits and WAL restarts, which would tear the copy in
         // ways that a crash cannot. Concurrent checkpoints are harmless, because their pages stay
@@ -368,14 +376,14 @@ fn acknowledged_writes_survive_crash() {
         for connection in &write_lock {
             connection.execute_batch("BEGIN IMMEDIATE").expect("locks");
         }
-        acknowledged = receiver.try_iter().last().unwrap_or(acknowledged);
+        last_acked_item = receiver.try_iter().last().unwrap_or(last_acked_item);
         let image = crash_image(&dir);
         drop(write_lock);
-        let crashed = SqliteStore::open(options(image.path(), 2, 8)).expect("opens");
-        assert_eq!(crashed.incarnation(), 7);
-        for number in 0..=acknowledged {
+        let recovered_store = SqliteStore::open(options(image.path(), 2, 8)).expect("opens");
+        assert_eq!(recovered_store.incarnation(), 7);
+        for number in 0..=last_acked_item {
             let name = format!("item {number}");
-            assert_eq!(values(&*crashed, number % 4, &name).len(), 1, "{name}");
+            assert_eq!(values(&*recovered_store, number % 4, &name).len(), 1, "{name}");
         }
     }
     let database_metadata = std::fs::metadata(file::path(dir.path(), 0)).expect("is there");
@@ -409,30 +417,30 @@ fn open_rejects_missing_mismatched_and_newer_files() {
     };
     let file = |dir: &TempDir, file| file::path(dir.path(), file);
     for number in 0..2 {
-        let missing = open_error(&|dir| {
+        let missing_file_error = open_error(&|dir| {
             std::fs::remove_file(file(dir, number)).expect("removes");
         });
-        assert!(matches!(missing, Some(OpenError::MissingFile { .. })));
-        let newer = open_error(&|dir| {
+        assert!(matches!(missing_file_error, Some(OpenError::MissingFile { .. })));
+        let newer_schema_error = open_error(&|dir| {
             let connection = external_connection(dir, number);
             connection.execute_batch("PRAGMA user_version = 5").expect("sets");
         });
         assert!(
-            matches!(newer, Some(OpenError::NewerSchema { found: 5, known: 4, .. })),
-            "{newer:?}"
+            matches!(newer_schema_error, Some(OpenError::NewerSchema { found: 5, known: 4, .. })),
+            "{newer_schema_error:?}"
         );
     }
-    let swapped = open_error(&|dir| {
+    let wrong_store_error = open_error(&|dir| {
         let other = dir_with_store();
         std::fs::copy(file(&other, 1), file(dir, 1)).expect("copies");
     });
-    assert!(matches!(swapped, Some(OpenError::WrongStore { .. })));
-    let unrelated = open_error(&|dir| {
+    assert!(matches!(wrong_store_error, Some(OpenError::WrongStore { .. })));
+    let foreign_database_error = open_error(&|dir| {
         std::fs::remove_file(file(dir, 1)).expect("removes");
         let connection = external_connection(dir, 1);
         connection.execute_batch("CREATE TABLE t(a)").expect("makes");
     });
-    assert!(matches!(unrelated, Some(OpenError::NotKinfoldDatabase { .. })));
+    assert!(matches!(foreign_database_error, Some(OpenError::NotKinfoldDatabase { .. })));
     let dir = dir();
     let zero_files = SqliteStore::open(options(dir.path(), 0, 7));
     assert!(matches!(zero_files, Err(OpenError::InvalidFileCount(0))));
@@ -491,14 +499,14 @@ fn commit_failure_makes_file_read_only_and_invokes_callback() {
             mutation: blind_write("x", 1),
             hints: vec![],
         };
-        let done = move |reply| sender.send(reply).expect("the test waits");
-        let responder = Responder(Some(Box::new(done)));
+        let on_reply = move |reply| sender.send(reply).expect("the test waits");
+        let responder = Responder(Some(Box::new(on_reply)));
         let request = WriterRequest::Write(change);
         assert!(queue.push(WriterJob { request, responder }, 0).is_ok());
     }
     queue.close();
-    let opened = Checkpointer::open(dir.path(), 1, Box::new(|_| {}));
-    let checkpoints = opened.expect("opens").1.pop();
+    let open_result = Checkpointer::open(dir.path(), 1, Box::new(|_| {}));
+    let checkpoints = open_result.expect("opens").1.pop();
     let ctx = WriterContext {
         file: 0,
         durability: Durability::Commit,

@@ -33,24 +33,25 @@ use super::write_path::bloom_filter::BloomFilter;
 /// the key index.
 pub const INDEXED_BELOW_PROPERTY: &str = "filed_below";
 
-/// Maximum number of unindexed rows per file. A higher limit puts more new entries on each index
-/// page written. Each row takes about 150 bytes of memory, 5 MB in total.
+/// Maximum number of rows per file that may wait to be added to the on-disk key index. A higher
+/// limit batches more entries into each index page write. Each waiting row takes about 150 bytes of
+/// memory, 5 MB in total.
 pub const MAX_UNINDEXED_ROWS: usize = 32 * 1024;
 
 /// Maximum total size of a file's unindexed rows. Crash recovery reads a few times this amount,
 /// which should take under a second.
 const MAX_UNINDEXED_BYTES: usize = 32 * 1024 * 1024;
 
-/// Indexing starts only once a limit is exceeded by 1/256, to avoid writing an index page for a
-/// single row.
+/// Deferred indexing starts only once the unindexed rows exceed their limit by `limit /
+/// OVERSHOOT_DIVISOR`, to avoid writing an index page for a single row.
 const OVERSHOOT_DIVISOR: usize = 256;
 
 /// Number of rows indexed together from one partition even if fewer are required, because adjacent
 /// keys share index pages.
 const MIN_PARTITION_BATCH_ROWS: usize = 512;
 
-/// Number of times the indexing watermark is persisted per `max_rows` indexed rows. Bounds the
-/// extra rows that crash recovery reads.
+/// How many times the indexing watermark (the row id below which all rows are indexed) is persisted
+/// while `max_rows` rows are indexed. More updates shorten crash recovery.
 const WATERMARK_UPDATES_PER_CYCLE: usize = 4;
 
 /// Limit on the number of rows that are not in the on-disk key index yet.
@@ -107,7 +108,7 @@ fn rows_in_range<'a>(
     rows: &'a PartitionRows,
     range: &KeyRange,
 ) -> impl DoubleEndedIterator<Item = (&'a ItemKey, RowPointer)> {
-    let is_empty = range.end().is_some_and(|until| until <= range.start());
+    let is_empty = range.end().is_some_and(|end_key| end_key <= range.start());
     let bounds =
         (Bound::Included(range.start()), range.end().map_or(Bound::Unbounded, Bound::Excluded));
     let rows = (!is_empty).then(|| rows.range::<[u8], _>(bounds));
@@ -140,9 +141,9 @@ impl UnindexedMap {
         let rows = self.by_partition.entry(entry.partition).or_default();
         self.count += 1;
         self.bytes += entry.bytes as usize;
-        if let Some(replaced) = rows.insert(entry.key, pointer) {
+        if let Some(replaced_row) = rows.insert(entry.key, pointer) {
             self.count -= 1;
-            self.bytes -= replaced.bytes as usize;
+            self.bytes -= replaced_row.bytes as usize;
         }
     }
 }
@@ -156,8 +157,8 @@ pub struct UnindexedRows {
     /// Number of times that rows were evicted from the in-memory index. Readers use it to detect
     /// stale snapshots.
     eviction_count: AtomicU64,
-    /// Bloom filter of the on-disk key index. A key is added to it before being evicted from
-    /// `rows`.
+    /// Bloom filter of the on-disk key index. An item key is added to the filter before the key is
+    /// evicted from `rows`.
     filter: RwLock<BloomFilter>,
 }
 
@@ -227,14 +228,15 @@ impl UnindexedRows {
         if reverse { rows.rev().take(limit).collect() } else { rows.take(limit).collect() }
     }
 
-    /// Returns the number of evictions so far. A snapshot opened after this call contains the index
-    /// entries of all rows evicted before it.
+    /// Returns how many times rows have been evicted from this in-memory index. A snapshot opened
+    /// after this call contains the on-disk index entries of all rows evicted so far.
     pub fn eviction_count(&self) -> u64 {
         self.eviction_count.load(Ordering::SeqCst)
     }
 
     /// Selects the next rows to index, in key order from `cursor` with wraparound, and returns them
-    /// with the new cursor. Returns `None` while the limits are not sufficiently exceeded.
+    /// with the new cursor. Returns `None` until the row or byte limit is exceeded by `limit /
+    /// OVERSHOOT_DIVISOR`.
     pub fn next_batch(
         &self,
         cursor: &IndexingCursor,
@@ -253,9 +255,9 @@ impl UnindexedRows {
         let target_count = excess_rows.max(excess_bytes.div_ceil(average_bytes));
         let mut entries = Vec::new();
         let mut next_cursor = cursor.clone();
-        let ahead = rows.by_partition.range(cursor.partition..);
-        let behind = rows.by_partition.range(..cursor.partition);
-        for (partition, partition_rows) in ahead.chain(behind) {
+        let partitions_from_cursor = rows.by_partition.range(cursor.partition..);
+        let partitions_before_cursor = rows.by_partition.range(..cursor.partition);
+        for (partition, partition_rows) in partitions_from_cursor.chain(partitions_before_cursor) {
             let partition = *partition;
             let after = match &cursor.after {
                 Some(after) if partition == cursor.partition => Some(after),
@@ -263,10 +265,10 @@ impl UnindexedRows {
             };
             let limit = MIN_PARTITION_BATCH_ROWS.max(target_count - entries.len());
             let remaining_range = KeyRange::after(after);
-            let selected: Vec<(&ItemKey, RowPointer)> =
+            let selected_rows: Vec<(&ItemKey, RowPointer)> =
                 rows_in_range(partition_rows, &remaining_range).take(limit).collect();
-            next_cursor = match selected.last() {
-                Some((last, _)) if selected.len() == limit => {
+            next_cursor = match selected_rows.last() {
+                Some((last, _)) if selected_rows.len() == limit => {
                     IndexingCursor { partition, after: Some((*last).clone()) }
                 }
                 _ => IndexingCursor {
@@ -274,7 +276,7 @@ impl UnindexedRows {
                     after: None,
                 },
             };
-            entries.extend(selected.into_iter().map(|(key, pointer)| UnindexedRow {
+            entries.extend(selected_rows.into_iter().map(|(key, pointer)| UnindexedRow {
                 partition,
                 key: key.clone(),
                 id: pointer.id,
@@ -305,8 +307,8 @@ impl UnindexedRows {
         entries.into_iter().for_each(|entry| rows.add(entry));
     }
 
-    /// Evicts rows that were indexed or deleted. Call it only after invalidating the snapshots that
-    /// predate that commit.
+    /// Evicts rows that a commit has indexed or deleted. The caller must first invalidate the read
+    /// snapshots that predate the commit.
     pub fn evict<'a>(&self, items: impl Iterator<Item = (Partition, &'a ItemKey)>) {
         let mut items = items.peekable();
         if items.peek().is_none() {
@@ -320,7 +322,7 @@ impl UnindexedRows {
 
 /// The unindexed rows and next row id, recovered when a database file is opened.
 pub struct RecoveredIndexState {
-    pub unindexed: UnindexedRows,
+    pub unindexed_rows: UnindexedRows,
     /// Id for the next inserted row. It has never been used, and no indexed row has a higher id.
     pub next_row_id: i64,
 }
@@ -328,7 +330,7 @@ pub struct RecoveredIndexState {
 impl RecoveredIndexState {
     /// Returns the state of a newly created database file.
     pub fn empty(limits: UnindexedLimits) -> Self {
-        RecoveredIndexState { unindexed: UnindexedRows::new(limits), next_row_id: 1 }
+        RecoveredIndexState { unindexed_rows: UnindexedRows::new(limits), next_row_id: 1 }
     }
 }
 
@@ -353,19 +355,19 @@ pub fn load(
         connection.query_row("SELECT max(id) FROM items", [], |row| row.get(0))?;
     let indexed_below = indexed_below.cast_signed();
     let next_row_id = max_id.map_or(indexed_below, |max_id| indexed_below.max(max_id + 1));
-    let unindexed = UnindexedRows::new(limits);
+    let unindexed_rows = UnindexedRows::new(limits);
     let mut select = connection.prepare(
         "SELECT i.id, i.partition, i.key, length(i.row), p.id
          FROM items i LEFT JOIN places p ON p.partition = i.partition AND p.key = i.key
          WHERE i.id >= ?1 ORDER BY i.id",
     )?;
     let mut sql_rows = select.query([indexed_below])?;
-    let mut rows = unindexed.write();
+    let mut rows = unindexed_rows.write();
     while let Some(columns) = sql_rows.next()? {
         let id = columns.get(0)?;
         let indexed_id: Option<i64> = columns.get(4)?;
-        // A corrupt index may still point to an older row with this key. Prefer the newer row,
-        // which reads have been returning.
+        // Skip rows that are already indexed. If a corrupt index points to an older row with the
+        // same item key, treat this row as unindexed, so that reads keep returning it.
         if indexed_id.is_some_and(|indexed_id| indexed_id >= id) {
             continue;
         }
@@ -382,7 +384,7 @@ pub fn load(
         });
     }
     drop(rows);
-    Ok(Ok(RecoveredIndexState { unindexed, next_row_id }))
+    Ok(Ok(RecoveredIndexState { unindexed_rows, next_row_id }))
 }
 
 #[cfg(test)]
@@ -410,99 +412,105 @@ mod tests {
 
     #[test]
     fn excess_rows_are_indexed_in_key_order_with_wraparound() {
-        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: 3 });
-        unindexed.add(vec![entry(2, 1, 9), entry(0, 5, 9), entry(0, 3, 9)]);
-        assert_eq!(unindexed.next_batch(&IndexingCursor::default()), None);
-        unindexed.add(vec![entry(1, 7, 9), entry(2, 0, 9)]);
+        let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows: 3 });
+        unindexed_rows.add(vec![entry(2, 1, 9), entry(0, 5, 9), entry(0, 3, 9)]);
+        assert_eq!(unindexed_rows.next_batch(&IndexingCursor::default()), None);
+        unindexed_rows.add(vec![entry(1, 7, 9), entry(2, 0, 9)]);
         // All rows of a small partition are indexed in one batch.
-        let (batch, cursor) = unindexed.next_batch(&IndexingCursor::default()).expect("too many");
+        let (batch, cursor) =
+            unindexed_rows.next_batch(&IndexingCursor::default()).expect("too many");
         assert_eq!(ids(&batch), [3, 5]);
-        unindexed.add(vec![entry(0, 4, 9)]);
-        let (batch, cursor) = unindexed.next_batch(&cursor).expect("too many");
+        unindexed_rows.add(vec![entry(0, 4, 9)]);
+        let (batch, cursor) = unindexed_rows.next_batch(&cursor).expect("too many");
         assert_eq!(ids(&batch), [10_007, 20_000, 20_001]);
-        unindexed.add(vec![entry(2, 4, 9)]);
-        let (wrapped_batch, _) = unindexed.next_batch(&cursor).expect("too many");
+        unindexed_rows.add(vec![entry(2, 4, 9)]);
+        let (wrapped_batch, _) = unindexed_rows.next_batch(&cursor).expect("too many");
         assert_eq!(ids(&wrapped_batch), [3, 4, 5, 10_007]);
-        assert_eq!(unindexed.min_row_id(&[]), Some(3));
-        assert_eq!(unindexed.min_row_id(&wrapped_batch), Some(20_000));
-        unindexed.evict(items(&wrapped_batch));
-        assert_eq!(unindexed.next_batch(&cursor), None);
-        assert_eq!(unindexed.row_id(Partition(0), &entry(0, 3, 0).key), None);
-        let row_id = unindexed.row_id(Partition(2), &entry(2, 1, 0).key);
+        assert_eq!(unindexed_rows.min_row_id(&[]), Some(3));
+        assert_eq!(unindexed_rows.min_row_id(&wrapped_batch), Some(20_000));
+        unindexed_rows.evict(items(&wrapped_batch));
+        assert_eq!(unindexed_rows.next_batch(&cursor), None);
+        assert_eq!(unindexed_rows.row_id(Partition(0), &entry(0, 3, 0).key), None);
+        let row_id = unindexed_rows.row_id(Partition(2), &entry(2, 1, 0).key);
         assert_eq!(row_id, Some(20_001));
     }
 
     #[test]
     fn large_partition_is_indexed_in_batches_without_skipping_rows() {
         let row_count = 4 * MIN_PARTITION_BATCH_ROWS as u32;
-        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: 0 });
-        unindexed.add((0..row_count).map(|key_number| entry(3, 2 * key_number, 1)).collect());
-        let (first, _) = unindexed.next_batch(&IndexingCursor::default()).expect("too many");
-        assert_eq!(first.len(), row_count as usize, "all excess rows are selected");
-        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: row_count as usize - 9 });
-        unindexed.add(first);
+        let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows: 0 });
+        unindexed_rows.add((0..row_count).map(|key_number| entry(3, 2 * key_number, 1)).collect());
+        let (first_batch, _) =
+            unindexed_rows.next_batch(&IndexingCursor::default()).expect("too many");
+        assert_eq!(first_batch.len(), row_count as usize, "all excess rows are selected");
+        let unindexed_rows =
+            UnindexedRows::new(UnindexedLimits { max_rows: row_count as usize - 9 });
+        unindexed_rows.add(first_batch);
         let mut cursor = IndexingCursor::default();
         let mut indexed_ids = Vec::new();
         // Insert new rows both before and after the indexing cursor.
         for round in 0..3 {
-            let (batch, next) = unindexed.next_batch(&cursor).expect("too many");
+            let (batch, next_cursor) = unindexed_rows.next_batch(&cursor).expect("too many");
             assert_eq!(batch.len(), MIN_PARTITION_BATCH_ROWS);
-            unindexed.evict(items(&batch));
+            unindexed_rows.evict(items(&batch));
             indexed_ids.extend(ids(&batch));
-            let new = (0..MIN_PARTITION_BATCH_ROWS as u32)
+            let new_rows = (0..MIN_PARTITION_BATCH_ROWS as u32)
                 .map(|key_number| entry(3, 8 * key_number + 1 + 2 * round, 1));
-            unindexed.add(new.collect());
-            cursor = next;
+            unindexed_rows.add(new_rows.collect());
+            cursor = next_cursor;
         }
-        let mut in_order = indexed_ids.clone();
-        in_order.sort();
-        assert_eq!(indexed_ids, in_order);
+        let mut sorted_ids = indexed_ids.clone();
+        sorted_ids.sort();
+        assert_eq!(indexed_ids, sorted_ids);
     }
 
     #[test]
     fn indexing_waits_for_minimum_excess() {
         let max_rows = 2 * OVERSHOOT_DIVISOR;
-        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows });
-        unindexed.add((0..=max_rows as u32).map(|key_number| entry(key_number, 0, 1)).collect());
-        assert_eq!(unindexed.next_batch(&IndexingCursor::default()), None);
-        unindexed.add(vec![entry(max_rows as u32 + 1, 0, 1)]);
-        let (batch, _) = unindexed.next_batch(&IndexingCursor::default()).expect("too many");
+        let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows });
+        unindexed_rows
+            .add((0..=max_rows as u32).map(|key_number| entry(key_number, 0, 1)).collect());
+        assert_eq!(unindexed_rows.next_batch(&IndexingCursor::default()), None);
+        unindexed_rows.add(vec![entry(max_rows as u32 + 1, 0, 1)]);
+        let (batch, _) = unindexed_rows.next_batch(&IndexingCursor::default()).expect("too many");
         assert_eq!(batch.len(), 2);
     }
 
     #[test]
     fn byte_limit_triggers_indexing_of_large_rows() {
-        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: MAX_UNINDEXED_ROWS });
-        let large = MAX_UNINDEXED_BYTES as u32 / 4;
-        unindexed.add((0..4).map(|key_number| entry(key_number, 0, large)).collect());
-        assert_eq!(unindexed.next_batch(&IndexingCursor::default()), None);
-        unindexed.add(vec![entry(4, 0, large), entry(5, 0, large)]);
-        let (batch, cursor) = unindexed.next_batch(&IndexingCursor::default()).expect("too many");
+        let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows: MAX_UNINDEXED_ROWS });
+        let large_row_bytes = MAX_UNINDEXED_BYTES as u32 / 4;
+        unindexed_rows
+            .add((0..4).map(|key_number| entry(key_number, 0, large_row_bytes)).collect());
+        assert_eq!(unindexed_rows.next_batch(&IndexingCursor::default()), None);
+        unindexed_rows.add(vec![entry(4, 0, large_row_bytes), entry(5, 0, large_row_bytes)]);
+        let (batch, cursor) =
+            unindexed_rows.next_batch(&IndexingCursor::default()).expect("too many");
         assert_eq!(ids(&batch), [0, 10_000]);
-        unindexed.evict(items(&batch));
-        assert_eq!(unindexed.next_batch(&cursor), None);
+        unindexed_rows.evict(items(&batch));
+        assert_eq!(unindexed_rows.next_batch(&cursor), None);
     }
 
     #[test]
     fn reinserted_row_is_counted_once() {
-        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: 1 });
-        unindexed.add(vec![entry(0, 1, 10)]);
-        let reinserted = UnindexedRow { id: 77, ..entry(0, 1, 20) };
-        unindexed.add(vec![reinserted]);
-        assert_eq!(unindexed.row_id(Partition(0), &entry(0, 1, 0).key), Some(77));
-        let rows = unindexed.read();
+        let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows: 1 });
+        unindexed_rows.add(vec![entry(0, 1, 10)]);
+        let reinserted_row = UnindexedRow { id: 77, ..entry(0, 1, 20) };
+        unindexed_rows.add(vec![reinserted_row]);
+        assert_eq!(unindexed_rows.row_id(Partition(0), &entry(0, 1, 0).key), Some(77));
+        let rows = unindexed_rows.read();
         assert_eq!((rows.count, rows.bytes), (1, 20));
     }
 
     #[test]
     fn scan_returns_partition_rows_in_key_order() {
-        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: 99 });
-        unindexed.add([4, 1, 3, 2].map(|key_number| entry(5, key_number, 1)).into());
-        unindexed.add(vec![entry(4, 9, 1), entry(6, 0, 1)]);
+        let unindexed_rows = UnindexedRows::new(UnindexedLimits { max_rows: 99 });
+        unindexed_rows.add([4, 1, 3, 2].map(|key_number| entry(5, key_number, 1)).into());
+        unindexed_rows.add(vec![entry(4, 9, 1), entry(6, 0, 1)]);
         let scan = |after: Option<u32>, reverse, limit| -> Vec<i64> {
             let after = after.map(|key_number| entry(5, key_number, 0).key);
             let range = KeyRange::after(after.as_ref());
-            let rows = unindexed.scan(Partition(5), &range, reverse, limit);
+            let rows = unindexed_rows.scan(Partition(5), &range, reverse, limit);
             rows.into_iter().map(|(_, id)| id - 50_000).collect()
         };
         let scan_forward = |after, limit| scan(after, false, limit);
@@ -511,6 +519,6 @@ mod tests {
         assert_eq!(scan_forward(None, 9), [1, 2, 3, 4]);
         assert_eq!(scan_forward(Some(2), 9), [3, 4]);
         assert_eq!(scan_forward(Some(1), 2), [2, 3]);
-        assert_eq!(unindexed.scan(Partition(9), &KeyRange::default(), false, 9), []);
+        assert_eq!(unindexed_rows.scan(Partition(9), &KeyRange::default(), false, 9), []);
     }
 }

@@ -134,7 +134,8 @@ pub fn execute(
     store: &(impl Store + ?Sized),
     request: StoreRequest,
 ) -> Result<StoreReply, StoreError> {
-    // Alternate between the inline and the queued read path, to cover both.
+    // Alternate between reading on the calling thread and queueing the read for a reader thread, to
+    // test both paths.
     static REQUEST_COUNT: AtomicUsize = AtomicUsize::new(0);
     if REQUEST_COUNT.fetch_add(1, Ordering::Relaxed).is_multiple_of(2)
         && let Some(reply) = store.try_read_inline(&request)
@@ -146,7 +147,8 @@ pub fn execute(
     receiver.recv().expect("a request is answered")
 }
 
-/// Returns a blind write of `value`. Its dot uses `fresh_epoch` if the row has no epoch yet.
+/// Builds a write of `value` with an empty causal context. `fresh_epoch` becomes part of the
+/// writer's actor id if this node has not yet written the row.
 pub fn blind_write(value: &str, fresh_epoch: u64) -> Mutation {
     write_with_context(Context::new(), value, fresh_epoch)
 }
@@ -217,8 +219,12 @@ pub fn list_hints(store: &(impl Store + ?Sized), target: NodeId, limit: usize) -
     }
 }
 
-fn drop_hint(store: &impl Store, hint: &Hint, then_drop: Option<StateHash>) -> Vec<LeafChange> {
-    let hints = vec![(hint.id, hint.partition, hint.key.clone(), then_drop)];
+fn drop_hint(
+    store: &impl Store,
+    hint: &Hint,
+    delete_row_if_hash: Option<StateHash>,
+) -> Vec<LeafChange> {
+    let hints = vec![(hint.id, hint.partition, hint.key.clone(), delete_row_if_hash)];
     match execute(store, StoreRequest::DropHints { hints }) {
         Ok(StoreReply::RowsDeleted(removed)) => removed,
         other => panic!("unexpected reply: {other:?}"),
@@ -226,13 +232,13 @@ fn drop_hint(store: &impl Store, hint: &Hint, then_drop: Option<StateHash>) -> V
 }
 
 /// Builds the expected Merkle leaf change for an item in partition 0.
-fn leaf_change(name: &str, before: Option<StateHash>, after: Option<StateHash>) -> LeafChange {
+fn leaf_change(name: &str, old_hash: Option<StateHash>, new_hash: Option<StateHash>) -> LeafChange {
     LeafChange {
         partition: Partition(0),
         key: key(name),
-        before,
-        after,
-        repaired: false,
+        old_hash,
+        new_hash,
+        replaced_corrupt_row: false,
         log_entry: None,
     }
 }
@@ -281,13 +287,13 @@ fn concurrent_writes_get_unique_dots(store: &impl TestStore) {
     let dots: Vec<Dot> = receiver
         .iter()
         .map(|outcome| match outcome {
-            MutationOutcome::Written(written) => written.dot,
+            MutationOutcome::Written(applied_write) => applied_write.dot,
             other => panic!("not written: {other:?}"),
         })
         .collect();
-    let distinct: BTreeSet<Dot> = dots.iter().copied().collect();
+    let distinct_dots: BTreeSet<Dot> = dots.iter().copied().collect();
     assert_eq!(dots.len() as u64, THREADS * WRITES);
-    assert_eq!(distinct.len(), dots.len());
+    assert_eq!(distinct_dots.len(), dots.len());
     let actors: BTreeSet<Actor> = dots.iter().map(|dot| dot.actor).collect();
     assert_eq!(actors.len(), 1, "the item keeps its epoch");
     assert_eq!(values(store, 0, "a").len(), dots.len());
@@ -303,32 +309,33 @@ fn writes_apply_in_submission_order(store: &impl TestStore) {
         );
     }
     for number in 1..=50 {
-        let MutationOutcome::Written(written) = receiver.recv().expect("answered") else {
+        let MutationOutcome::Written(applied_write) = receiver.recv().expect("answered") else {
             panic!("not written");
         };
-        assert_eq!(written.dot.counter, number);
+        assert_eq!(applied_write.dot.counter, number);
     }
 }
 
 fn replace_with_stale_hash_is_rejected(store: &impl TestStore) {
     put(store, 0, "a", "one");
-    let before = state_hash_of(store, 0, "a");
+    let stale_hash = state_hash_of(store, 0, "a");
     put(store, 0, "a", "two");
     let replacement = Row { set: peer_delta(1, "folded"), ..Row::default() };
     let replace = |expected| Mutation::Replace { expected, row: replacement.clone() };
     let target = NodeId(2);
-    let stale = update_outcome(execute(store, update(0, "a", replace(before), vec![target])));
+    let stale_outcome =
+        update_outcome(execute(store, update(0, "a", replace(stale_hash), vec![target])));
     let current_row = read(store, 0, "a").expect("reads").expect("is there");
-    assert_eq!(stale, MutationOutcome::Conflict(current_row.clone()));
+    assert_eq!(stale_outcome, MutationOutcome::Conflict(current_row.clone()));
     assert_eq!(values(store, 0, "a"), ["one", "two"]);
     assert_eq!(list_hints(store, target, 9), [], "a rejected write stores no hint");
-    let current = update(0, "a", replace(current_row.set.hash()), vec![target]);
-    assert_eq!(update_outcome(execute(store, current)), MutationOutcome::Replaced);
+    let valid_request = update(0, "a", replace(current_row.set.hash()), vec![target]);
+    assert_eq!(update_outcome(execute(store, valid_request)), MutationOutcome::Replaced);
     assert_eq!(values(store, 0, "a"), ["folded"]);
     assert_eq!(list_hints(store, target, 9).len(), 1);
     // An absent item can be replaced too, using the hash of the empty sibling set.
-    let absent = update(0, "b", replace(SiblingSet::new().hash()), vec![]);
-    assert_eq!(update_outcome(execute(store, absent)), MutationOutcome::Replaced);
+    let absent_item_request = update(0, "b", replace(SiblingSet::new().hash()), vec![]);
+    assert_eq!(update_outcome(execute(store, absent_item_request)), MutationOutcome::Replaced);
 }
 
 fn replica_sync_is_idempotent(store: &impl TestStore) {
@@ -346,10 +353,10 @@ fn replica_sync_is_idempotent(store: &impl TestStore) {
 
 fn writes_see_earlier_writes_in_batch(store: &impl TestStore) {
     // Submit the writes together, so that the SQLite store batches them into one transaction.
-    let stale = SiblingSet::new().hash();
+    let stale_hash = SiblingSet::new().hash();
     let requests = vec![
         update(0, "a", blind_write("one", 1), vec![]),
-        update(0, "a", Mutation::Replace { expected: stale, row: Row::default() }, vec![]),
+        update(0, "a", Mutation::Replace { expected: stale_hash, row: Row::default() }, vec![]),
         update(0, "a", blind_write("two", 2), vec![]),
     ];
     let (sender, receiver) = mpsc::channel();
@@ -364,7 +371,9 @@ fn writes_see_earlier_writes_in_batch(store: &impl TestStore) {
         (0..3).map(|_| receiver.recv().expect("answered")).collect();
     assert!(matches!(outcomes[0], MutationOutcome::Written(_)));
     assert!(matches!(&outcomes[1], MutationOutcome::Conflict(row) if row.set.len() == 1));
-    assert!(matches!(&outcomes[2], MutationOutcome::Written(written) if written.dot.counter == 2));
+    assert!(
+        matches!(&outcomes[2], MutationOutcome::Written(applied_write) if applied_write.dot.counter == 2)
+    );
     assert_eq!(values(store, 0, "a"), ["one", "two"]);
 }
 
@@ -413,7 +422,7 @@ fn rows_are_ordered_by_table_and_key(store: &impl TestStore) {
         let names = names.iter();
         names.map(|(table, pk, sk)| ItemKey::new(TableId(*table), pk, *sk)).collect()
     };
-    let sorted = keys(&names);
+    let sorted_keys = keys(&names);
     names.reverse();
     names.swap(1, 5);
     for key in keys(&names) {
@@ -428,7 +437,7 @@ fn rows_are_ordered_by_table_and_key(store: &impl TestStore) {
     put(store, 2, "elsewhere", "x");
     let actual: Vec<ItemKey> =
         store.partition_rows(Partition(3)).into_iter().map(|(key, _)| key).collect();
-    assert_eq!(actual, sorted);
+    assert_eq!(actual, sorted_keys);
 }
 
 fn closed_store_rejects_requests(store: &impl TestStore) {
@@ -462,11 +471,12 @@ fn memory_store() -> StoreFixture<MemoryStore> {
     (Arc::new(MemoryStore::new(7)), None)
 }
 
-fn sqlite_store(files: u32) -> StoreFixture<SqliteStore> {
+fn sqlite_store(file_count: u32) -> StoreFixture<SqliteStore> {
     let dir = TempDir::new().expect("a directory");
     let options = StoreOptions {
-        file_count: Some(files),
-        // Use a tiny limit, so that nearly every write triggers deferred indexing.
+        file_count: Some(file_count),
+        // Allow only three unindexed rows, so that nearly every write makes the store add rows to
+        // its on-disk key index.
         max_unindexed_rows: 3,
         ..StoreOptions::new(dir.path(), 7)
     };

@@ -65,9 +65,12 @@ fn accept_upgrade<B>(
     shared: &Arc<TransportState>,
     request: &mut Request<B>,
 ) -> Result<u32, HandshakeError> {
-    let offer = handshake::parse_request(request.headers())?;
-    let version =
-        handshake::negotiate_version(&shared.identity, &shared.supported_versions(), &offer)?;
+    let handshake_request = handshake::parse_request(request.headers())?;
+    let version = handshake::negotiate_version(
+        &shared.identity,
+        &shared.supported_versions(),
+        &handshake_request,
+    )?;
     let permit = shared.incoming_permits.clone().try_acquire_owned();
     let permit = permit.map_err(|_| HandshakeError::TooManyPeers)?;
     let connection = request.extensions().get::<Arc<ConnectionAuth>>();
@@ -75,11 +78,11 @@ fn accept_upgrade<B>(
         shared.identity.peer_auth.auth_state(connection.map(|connection| &**connection));
     let upgrade = hyper::upgrade::on(request);
     info!(
-        node = %offer.node(), name = %offer.name, address = %offer.address, version,
+        node = %handshake_request.node(), name = %handshake_request.name, address = %handshake_request.address, version,
         "accepted peer connection"
     );
-    let peer = InboundPeer::register(shared.clone(), &offer, permit);
-    if shared.spawn(serve(peer, offer, version, auth_state, upgrade)) {
+    let peer = InboundPeer::register(shared.clone(), &handshake_request, permit);
+    if shared.spawn(serve(peer, handshake_request, version, auth_state, upgrade)) {
         Ok(version)
     } else {
         Err(HandshakeError::ShuttingDown)
@@ -92,7 +95,8 @@ struct InboundPeer {
     shared: Arc<TransportState>,
     node: NodeId,
     connection_id: u64,
-    /// Started when this node accepted the handshake, which is before the peer reads the response.
+    /// Time since this node accepted the handshake. Starts earlier than the peer's timer, which
+    /// starts when the peer reads the handshake response.
     since_handshake: Stopwatch,
     _permit: OwnedSemaphorePermit,
 }
@@ -100,20 +104,20 @@ struct InboundPeer {
 impl InboundPeer {
     fn register(
         shared: Arc<TransportState>,
-        offer: &HandshakeRequest,
+        handshake_request: &HandshakeRequest,
         permit: OwnedSemaphorePermit,
     ) -> Self {
-        let node = offer.node();
+        let node = handshake_request.node();
         let connection_id = shared.next_connection_id.fetch_add(1, Ordering::Relaxed);
-        let introduction = HandshakeIdentity {
+        let peer_identity = HandshakeIdentity {
             node,
-            name: offer.name.clone(),
-            address: offer.address.clone(),
-            cluster: offer.cluster,
+            name: handshake_request.name.clone(),
+            address: handshake_request.address.clone(),
+            cluster: handshake_request.cluster,
         };
-        lock(&shared.connected_peers).insert(node, (connection_id, introduction));
+        lock(&shared.connected_peers).insert(node, (connection_id, peer_identity));
         let links = shared.links.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(link) = links.get(&offer.address) {
+        if let Some(link) = links.get(&handshake_request.address) {
             link.notify_peer_connected();
         }
         drop(links);
@@ -129,20 +133,21 @@ impl InboundPeer {
 
 impl Drop for InboundPeer {
     fn drop(&mut self) {
-        let mut introductions = lock(&self.shared.connected_peers);
-        // If the peer has reconnected, the entry belongs to the newer connection and must stay.
-        if introductions
+        let mut connected_peers = lock(&self.shared.connected_peers);
+        // Unregister the peer only if the entry belongs to this connection. If the peer has
+        // reconnected, the entry belongs to the new connection.
+        if connected_peers
             .get(&self.node)
             .is_some_and(|(connection_id, _)| *connection_id == self.connection_id)
         {
-            introductions.remove(&self.node);
+            connected_peers.remove(&self.node);
         }
     }
 }
 
 async fn serve(
     peer: InboundPeer,
-    offer: HandshakeRequest,
+    handshake_request: HandshakeRequest,
     version: u32,
     auth_state: AuthState,
     upgrade: OnUpgrade,
@@ -161,8 +166,8 @@ async fn serve(
     let reader = MessageReader {
         shared: peer.shared.clone(),
         node,
-        address: offer.address,
-        cluster: offer.cluster,
+        address: handshake_request.address,
+        cluster: handshake_request.cluster,
         version,
         auth_state,
         io: read_half,
@@ -238,13 +243,13 @@ impl MessageReader {
                 return Err(ReadError::SecretRevoked);
             }
             // Messages that precede a corrupt frame are still delivered.
-            let decoded = loop {
-                let decoded = decoder.next_message();
-                if let Some(stamped_ms) = decoder.take_sent_ms() {
-                    sent_ms = Some(stamped_ms);
-                    age_estimator.age_ms(stamped_ms, self.since_handshake.elapsed_ms());
+            let decode_result = loop {
+                let decode_result = decoder.next_message();
+                if let Some(timestamp_ms) = decoder.take_sent_ms() {
+                    sent_ms = Some(timestamp_ms);
+                    age_estimator.age_ms(timestamp_ms, self.since_handshake.elapsed_ms());
                 }
-                match decoded {
+                match decode_result {
                     Ok(Some(mut message)) => {
                         if let (Some(sent_ms), Some(_)) = (sent_ms, message.remaining_timeout_ms())
                         {
@@ -257,13 +262,13 @@ impl MessageReader {
                     }
                     Ok(None) => break Ok(()),
                     Err(error) if error.ends_stream() => break Err(error),
-                    Err(error) => self.send_not_understood(&error),
+                    Err(error) => self.send_unsupported_message(&error),
                 }
             };
             if !inputs.is_empty() {
                 (self.shared.deliver)(&mut inputs);
             }
-            decoded?;
+            decode_result?;
         }
     }
 }
@@ -271,12 +276,13 @@ impl MessageReader {
 impl MessageReader {
     /// Notifies the peer that one of its messages could not be decoded, so that its request fails
     /// immediately instead of timing out.
-    fn send_not_understood(&self, error: &FrameError) {
+    fn send_unsupported_message(&self, error: &FrameError) {
         warn!(node = %self.node, %error, "skipping a peer message that cannot be decoded");
         let FrameError::UndecodableMessage { kind, id: Some(id), .. } = error else {
             return;
         };
-        // Release 0.1 cannot decode `NotUnderstood`, and never sends newer message types.
+        // Send no notification to a peer on release 0.1, which cannot decode `UnsupportedMessage`
+        // and never sends message types that this node lacks.
         if self.version == format::FIRST_VERSION {
             return;
         }

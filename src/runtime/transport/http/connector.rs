@@ -60,7 +60,7 @@ pub(super) async fn connect_to_peer(
             Ok(stream) => return Ok(stream),
             Err(error) => error,
         };
-        // A plaintext fallback is pointless if the peer is unreachable.
+        // Skip the plaintext fallback if the peer is unreachable.
         let is_unreachable = matches!(
             error.kind(),
             ErrorKind::ConnectionRefused | ErrorKind::TimedOut | ErrorKind::HostUnreachable

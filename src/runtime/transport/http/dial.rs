@@ -35,7 +35,8 @@ use super::{
 
 /// Timeout for connecting to a peer and completing the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(DIAL_TIMEOUT_MS);
-/// Target size of one batched write. It covers the entire queue except in the largest bursts.
+/// Target size of one batched socket write. Large enough to drain the entire send queue, except in
+/// the largest bursts.
 const WRITE_BATCH_BYTES: usize = 1 << 20;
 /// A write buffer that has grown beyond this capacity is freed after the write.
 const MAX_RETAINED_BUFFER_BYTES: usize = 2 * WRITE_BATCH_BYTES;
@@ -43,7 +44,7 @@ const MAX_RETAINED_BUFFER_BYTES: usize = 2 * WRITE_BATCH_BYTES;
 const MAX_RETAINED_MESSAGE_SLOTS: usize = 1024;
 /// Maximum body size read from a handshake rejection.
 const MAX_REJECTION_BYTES: usize = 4096;
-/// Holds about a minute of 8-byte acknowledgements.
+/// Size of the read buffer for a peer's acknowledgements: about a minute's worth at 8 bytes each.
 const ACK_BUFFER_BYTES: usize = 1024;
 
 /// An error while connecting to a peer.
@@ -86,7 +87,8 @@ struct Connection {
     auth_state: AuthState,
     /// Time since the handshake; `None` if the peer does not support frame timestamps.
     since_handshake: Option<Stopwatch>,
-    /// Whether a timestamp has been written since the last stall check.
+    /// Whether a send timestamp has been written since the last periodic check for a stalled
+    /// connection.
     has_sent_timestamp: bool,
     /// Total frame bytes written on this connection.
     written_bytes: u64,
@@ -119,7 +121,8 @@ pub(super) async fn run(shared: Arc<TransportState>, link: Arc<Link>) {
                 CloseReason::StaleHandshake => continue,
                 CloseReason::Shutdown => return report_all_undelivered(&shared, &link),
             },
-            // The peer is reachable but the handshake failed, which needs the operator's attention.
+            // Log a warning: a failed handshake with a reachable peer needs the operator's
+            // attention.
             Err(
                 error
                 @ (DialError::Rejected { .. } | DialError::Handshake(_) | DialError::Proof(_)),
@@ -143,8 +146,8 @@ pub(super) async fn run(shared: Arc<TransportState>, link: Arc<Link>) {
 fn report_all_undelivered(shared: &TransportState, link: &Link) {
     let mut messages = Vec::new();
     link.dequeue_batch(usize::MAX, &mut messages);
-    for queued in messages {
-        shared.report_undelivered(queued);
+    for queued_message in messages {
+        shared.report_undelivered(queued_message);
     }
 }
 
@@ -154,9 +157,9 @@ async fn back_off(shared: &TransportState, link: &Link) {
     loop {
         report_all_undelivered(shared, link);
         tokio::select! {
-            // A peer that has just connected expects responses, which are queued after this
-            // notification. Check it first, so that the task reconnects instead of failing those
-            // responses.
+            // Poll `peer_connected` first: a peer that has just connected is about to get
+            // responses, so the task must reconnect instead of reporting those responses as
+            // undelivered.
             biased;
             () = &mut peer_connected => return,
             () = &mut backoff_timer => return,
@@ -170,17 +173,21 @@ async fn back_off(shared: &TransportState, link: &Link) {
 
 async fn dial(shared: &TransportState, address: &Address) -> Result<Connection, DialError> {
     let stream = connect_to_peer(shared.identity.tls.as_ref(), address, HANDSHAKE_TIMEOUT).await?;
-    let binding = stream.channel_binding();
+    let channel_binding = stream.channel_binding();
     let cluster_at_handshake = shared.cluster();
     let auth_state = shared.identity.peer_auth.auth_state(None);
-    let request =
-        handshake::request::<Empty<Bytes>>(&shared.identity, &shared.supported_versions(), address)
-            .ok_or(DialError::BadAddress)?;
+    let request = handshake::build_request::<Empty<Bytes>>(
+        &shared.identity,
+        &shared.supported_versions(),
+        address,
+    )
+    .ok_or(DialError::BadAddress)?;
     let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let upgrade = async move {
         let auth = &shared.identity.peer_auth;
         let response =
-            peer_auth::send_authenticated(auth, &mut sender, request, address, binding).await?;
+            peer_auth::send_authenticated(auth, &mut sender, request, address, channel_binding)
+                .await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(read_rejection(response).await);
         }
@@ -259,7 +266,7 @@ async fn write_loop(
     connection: &mut Connection,
 ) -> std::io::Result<CloseReason> {
     let mut batch = WriteBatch::default();
-    let mut closing = std::pin::pin!(shared.wait_for_close());
+    let mut shutdown_signal = std::pin::pin!(shared.wait_for_close());
     let mut stall_check = interval(Duration::from_millis(STALL_TIMEOUT_MS));
     stall_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Bytes written and bytes acknowledged as of the last stall check.
@@ -276,7 +283,8 @@ async fn write_loop(
         if write_batch(shared, link, connection, &mut batch).await? {
             continue;
         }
-        // Process acknowledgements before the stall check, which depends on them.
+        // Process incoming acknowledgements first, so that the stall check sees the latest
+        // acknowledged byte count.
         tokio::select! {
             biased;
             read = connection.io.read_buf(&mut connection.ack_buffer) => {
@@ -286,9 +294,9 @@ async fn write_loop(
                 connection.process_acks()?;
             }
             () = link.wait_for_message() => {}
-            () = &mut closing => {
-                // This loop terminates: other tasks may still queue messages, but more slowly than
-                // it writes them.
+            () = &mut shutdown_signal => {
+                // Flush the send queue before closing. The loop terminates, because other tasks
+                // queue messages more slowly than the loop writes them.
                 while write_batch(shared, link, connection, &mut batch).await? {
                     if link.queue_size().0 == 0 {
                         break;
@@ -357,37 +365,39 @@ async fn write_batch(
         return Ok(false);
     }
     let peer = connection.peer;
-    let is_misdirected = |queued: &mut QueuedMessage| queued.to.is_some_and(|to| to != peer);
-    let mut misdirected = 0_u32;
-    for queued in batch.messages.extract_if(.., is_misdirected) {
-        misdirected += 1;
-        shared.report_undelivered(queued);
+    let is_misdirected =
+        |queued_message: &mut QueuedMessage| queued_message.to.is_some_and(|to| to != peer);
+    let mut misdirected_count = 0_u32;
+    for queued_message in batch.messages.extract_if(.., is_misdirected) {
+        misdirected_count += 1;
+        shared.report_undelivered(queued_message);
     }
-    if misdirected > 0 {
+    if misdirected_count > 0 {
         warn!(
-            address = %link.address(), %peer, messages = misdirected,
+            address = %link.address(), %peer, messages = misdirected_count,
             "messages not delivered: a different node is listening at the recipient's address"
         );
     }
-    let mut is_stamped = false;
+    let mut has_timestamp = false;
     let mut index = 0;
-    while let Some(queued) = batch.messages.get_mut(index) {
-        if let Some(queue_timer) = &queued.queue_timer {
-            queued.message.deduct_elapsed(queue_timer.elapsed_ms());
+    while let Some(queued_message) = batch.messages.get_mut(index) {
+        if let Some(queue_timer) = &queued_message.queue_timer {
+            queued_message.message.deduct_elapsed(queue_timer.elapsed_ms());
         }
-        match queued.message.remaining_timeout_ms() {
-            // The client's timeout has already expired.
+        match queued_message.message.remaining_timeout_ms() {
+            // Report the message as undelivered instead of sending it: the client's timeout has
+            // already expired.
             Some(0) => {
                 shared.report_undelivered(batch.messages.remove(index));
                 continue;
             }
-            Some(_) if !is_stamped => {
+            Some(_) if !has_timestamp => {
                 connection.append_timestamp(&mut batch.frames);
-                is_stamped = true;
+                has_timestamp = true;
             }
             _ => {}
         }
-        match frame::encode(&queued.message, connection.version, &mut batch.frames) {
+        match frame::encode(&queued_message.message, connection.version, &mut batch.frames) {
             Ok(()) => {
                 batch.frame_end_offsets.push(batch.frames.len());
                 index += 1;
@@ -399,11 +409,11 @@ async fn write_batch(
         }
     }
     if let Err((written_bytes, error)) = write(&mut connection.io, &batch.frames).await {
-        // The peer cannot process a partially written frame, so it is safe to report it as
-        // undelivered.
-        for (queued, end) in batch.messages.drain(..).zip(&batch.frame_end_offsets) {
+        // Report every message whose frame was not fully written as undelivered. This is safe,
+        // because the peer cannot process a partial frame.
+        for (queued_message, end) in batch.messages.drain(..).zip(&batch.frame_end_offsets) {
             if *end > written_bytes {
-                shared.report_undelivered(queued);
+                shared.report_undelivered(queued_message);
             }
         }
         return Err(error);
@@ -443,7 +453,7 @@ impl Connection {
             }
             self.acked_bytes = acked_bytes;
         }
-        // Reclaims the consumed space without reallocating.
+        // Reclaim the buffer space of the processed acknowledgements, without reallocating.
         self.ack_buffer.reserve(ACK_BUFFER_BYTES);
         Ok(())
     }

@@ -43,8 +43,8 @@ impl FrameAgeEstimator {
             self.min_offset_us += elapsed_ms * MAX_DRIFT_PPM / 1_000;
             self.drift_adjusted_at_ms = now_ms;
         }
-        // The 32-bit timers of both sides wrap around together when a connection stays open for
-        // weeks.
+        // Use wrapping subtraction, because the 32-bit millisecond timestamps wrap around after
+        // about 50 days.
         let offset_ms = (now_ms as u32).wrapping_sub(sent_ms).cast_signed();
         let offset_us = i64::from(offset_ms) * 1_000;
         self.min_offset_us = self.min_offset_us.min(offset_us);

@@ -136,8 +136,8 @@ pub(super) fn problem(status: StatusCode, code: &str, detail: &str) -> Response<
     });
     let mut response = Response::new(Full::from(problem.to_string()));
     *response.status_mut() = status;
-    let text = HeaderValue::from_static("application/problem+json");
-    response.headers_mut().insert(CONTENT_TYPE, text);
+    let content_type = HeaderValue::from_static("application/problem+json");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }
 
@@ -166,14 +166,14 @@ pub(super) struct HandshakeResponse {
     pub supports_timestamps: bool,
 }
 
-fn escape(text: &str) -> HeaderValue {
+fn percent_encode_header(text: &str) -> HeaderValue {
     HeaderValue::from_str(&utf8_percent_encode(text, PERCENT_ENCODE_SET).to_string())
         .expect("percent-encoded text is visible ASCII")
 }
 
 fn cluster_header_value(cluster: Option<ClusterId>) -> HeaderValue {
     match cluster {
-        Some(cluster) => escape(&cluster.to_string()),
+        Some(cluster) => percent_encode_header(&cluster.to_string()),
         None => HeaderValue::from_static(NO_CLUSTER),
     }
 }
@@ -220,7 +220,7 @@ fn has_upgrade_headers(headers: &HeaderMap) -> bool {
 
 /// Builds the handshake request for the node at `host`. Returns `None` if the address is not a
 /// valid header value.
-pub(super) fn request<B: Default>(
+pub(super) fn build_request<B: Default>(
     identity: &TransportIdentity,
     versions: &[u32],
     host: &Address,
@@ -232,10 +232,10 @@ pub(super) fn request<B: Default>(
     headers.insert(HOST, HeaderValue::from_str(host).ok()?);
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static(PEER_PROTOCOL));
-    headers.insert(NODE_HEADER, escape(&identity.name));
-    headers.insert(ADDRESS_HEADER, escape(&identity.address));
+    headers.insert(NODE_HEADER, percent_encode_header(&identity.name));
+    headers.insert(ADDRESS_HEADER, percent_encode_header(&identity.address));
     headers.insert(CLUSTER_HEADER, cluster_header_value(identity.cluster()));
-    headers.insert(VERSIONS_HEADER, escape(&versions.join(",")));
+    headers.insert(VERSIONS_HEADER, percent_encode_header(&versions.join(",")));
     Some(request)
 }
 
@@ -284,13 +284,14 @@ pub(super) fn check_peer(
 pub(super) fn negotiate_version(
     identity: &TransportIdentity,
     versions: &[u32],
-    offer: &HandshakeRequest,
+    handshake_request: &HandshakeRequest,
 ) -> Result<u32, HandshakeError> {
-    check_peer(identity, &offer.name, offer.cluster)?;
-    let common = offer.versions.iter().filter(|v| versions.contains(v)).max();
-    common.copied().ok_or_else(|| HandshakeError::NoCommonVersion {
-        peer: offer.name.clone(),
-        remote: offer.versions.clone(),
+    check_peer(identity, &handshake_request.name, handshake_request.cluster)?;
+    let highest_common_version =
+        handshake_request.versions.iter().filter(|v| versions.contains(v)).max();
+    highest_common_version.copied().ok_or_else(|| HandshakeError::NoCommonVersion {
+        peer: handshake_request.name.clone(),
+        remote: handshake_request.versions.clone(),
         local: versions.to_vec(),
     })
 }
@@ -313,7 +314,7 @@ pub(super) fn upgrade_response(
 /// Builds the response headers with this node's name, cluster id and wire version.
 fn identity_headers(identity: &TransportIdentity, version: u32) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    headers.insert(NODE_HEADER, escape(&identity.name));
+    headers.insert(NODE_HEADER, percent_encode_header(&identity.name));
     headers.insert(CLUSTER_HEADER, cluster_header_value(identity.cluster()));
     headers.insert(VERSION_HEADER, HeaderValue::from(version));
     headers
@@ -329,11 +330,12 @@ impl TransportIdentity {
         if self.peer_auth.secrets.is_none() {
             return Ok(());
         }
-        let offer =
+        let handshake_request =
             parse_request(request.headers()).map_err(|error| Box::new(error.to_response()))?;
-        // Use version 0 if negotiation fails; the handshake is then rejected after authentication.
+        // Use wire version 0 if version negotiation fails; the handshake is then rejected after
+        // authentication.
         let versions = self.supported_versions(format::NEWEST);
-        let version = negotiate_version(self, &versions, &offer).unwrap_or(0);
+        let version = negotiate_version(self, &versions, &handshake_request).unwrap_or(0);
         let connection = request.extensions().get::<Arc<ConnectionAuth>>();
         let local_headers = identity_headers(self, version);
         self.peer_auth.authenticate(
@@ -391,17 +393,17 @@ mod tests {
         versions: &[u32],
     ) -> Result<HandshakeRequest, HandshakeError> {
         let host = Address::from("127.0.0.1:8102");
-        let request: Request<()> = request(identity, versions, &host).expect("valid host");
+        let request: Request<()> = build_request(identity, versions, &host).expect("valid host");
         parse_request(request.headers())
     }
 
     #[test]
     fn handshake_headers_round_trip() {
         let (a, b) = (identity("knot % ü", Some(7)), identity("b", None));
-        let offer = round_trip_request(&a, &[1, 2, 3]).expect("reads");
-        assert_eq!(&*offer.name, "knot % ü");
-        assert_eq!(offer.cluster, Some(ClusterId(7)));
-        assert_eq!(negotiate_version(&b, &[2, 3, 4], &offer), Ok(3));
+        let handshake_request = round_trip_request(&a, &[1, 2, 3]).expect("reads");
+        assert_eq!(&*handshake_request.name, "knot % ü");
+        assert_eq!(handshake_request.cluster, Some(ClusterId(7)));
+        assert_eq!(negotiate_version(&b, &[2, 3, 4], &handshake_request), Ok(3));
         let response =
             parse_response(&a, &[1, 2, 3], upgrade_response(&b, 3).headers()).expect("reads");
         assert_eq!((&*response.name, response.cluster), ("b", None));
@@ -421,11 +423,14 @@ mod tests {
             parse_response(&a, &[1], upgrade_response(&b, 1).headers()).expect_err("differ");
         assert!(matches!(error, HandshakeError::ClusterMismatch { .. }));
 
-        let newer = identity("c", None);
-        let error =
-            negotiate_version(&a, &[1], &round_trip_request(&newer, &[2, 3]).expect("reads"));
+        let upgraded_node = identity("c", None);
+        let error = negotiate_version(
+            &a,
+            &[1],
+            &round_trip_request(&upgraded_node, &[2, 3]).expect("reads"),
+        );
         assert!(matches!(error, Err(HandshakeError::NoCommonVersion { .. })));
-        let error = parse_response(&a, &[1], upgrade_response(&newer, 2).headers());
+        let error = parse_response(&a, &[1], upgrade_response(&upgraded_node, 2).headers());
         assert!(matches!(error, Err(HandshakeError::NoCommonVersion { .. })));
         let error = negotiate_version(
             &a,
@@ -438,7 +443,8 @@ mod tests {
     #[test]
     fn error_names_the_malformed_header() {
         let host = Address::from("x");
-        let valid_request: Request<()> = request(&identity("a", None), &[1], &host).expect("good");
+        let valid_request: Request<()> =
+            build_request(&identity("a", None), &[1], &host).expect("good");
         for name in [NODE_HEADER, ADDRESS_HEADER, CLUSTER_HEADER, VERSIONS_HEADER] {
             for value in [None, Some("%ff"), Some(""), Some("+00000000000000g")] {
                 let mut headers = valid_request.headers().clone();

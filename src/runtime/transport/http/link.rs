@@ -44,7 +44,7 @@ struct Queue {
 pub(super) struct Link {
     address: Address,
     queue: Mutex<Queue>,
-    non_empty: Notify,
+    non_empty_signal: Notify,
     /// Notified when the peer at `address` opens a connection to this node.
     peer_connected: Notify,
 }
@@ -54,7 +54,7 @@ impl Link {
         Link {
             address,
             queue: Mutex::default(),
-            non_empty: Notify::new(),
+            non_empty_signal: Notify::new(),
             peer_connected: Notify::new(),
         }
     }
@@ -69,23 +69,24 @@ impl Link {
         (queue.messages.len(), queue.bytes)
     }
 
-    pub fn enqueue(&self, queued: QueuedMessage) -> EnqueueResult {
+    pub fn enqueue(&self, queued_message: QueuedMessage) -> EnqueueResult {
         let mut queue = lock(&self.queue);
         if queue.closed {
-            return EnqueueResult::Closed(queued);
+            return EnqueueResult::Closed(queued_message);
         }
         if queue.messages.len() >= MAX_QUEUED_MESSAGES
-            || queue.bytes + queued.bytes > MAX_QUEUED_BYTES
+            || queue.bytes + queued_message.bytes > MAX_QUEUED_BYTES
         {
-            return EnqueueResult::Full(queued);
+            return EnqueueResult::Full(queued_message);
         }
-        queue.bytes += queued.bytes;
-        queue.messages.push_back(queued);
+        queue.bytes += queued_message.bytes;
+        queue.messages.push_back(queued_message);
         let is_first = queue.messages.len() == 1;
         drop(queue);
-        // If the queue was not empty, the writer task has already been woken.
+        // Wake the writer task only for the first message: if the queue was not empty, the task has
+        // already been woken.
         if is_first {
-            self.non_empty.notify_one();
+            self.non_empty_signal.notify_one();
         }
         EnqueueResult::Queued
     }
@@ -96,24 +97,25 @@ impl Link {
         let mut queue = lock(&self.queue);
         let mut dequeued_bytes = 0;
         while dequeued_bytes < target_bytes {
-            let Some(queued) = queue.messages.pop_front() else {
+            let Some(queued_message) = queue.messages.pop_front() else {
                 break;
             };
-            dequeued_bytes += queued.bytes;
-            batch.push(queued);
+            dequeued_bytes += queued_message.bytes;
+            batch.push(queued_message);
         }
         queue.bytes -= dequeued_bytes;
     }
 
     /// Waits until the queue has become non-empty since the last call. May wake spuriously.
     pub async fn wait_for_message(&self) {
-        self.non_empty.notified().await;
+        self.non_empty_signal.notified().await;
     }
 
     /// Signals that the peer is up, so that the link's task ends its backoff and reconnects
     /// immediately.
     pub fn notify_peer_connected(&self) {
-        // Store no permit: the notification matters only to a task that is backing off now.
+        // Wake only current waiters, without storing a permit: the notification matters only to a
+        // task that is now in reconnect backoff.
         self.peer_connected.notify_waiters();
     }
 

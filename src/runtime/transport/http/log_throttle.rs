@@ -18,13 +18,13 @@ pub(super) struct LogThrottle(Mutex<BTreeMap<String, Stopwatch>>);
 impl LogThrottle {
     /// Returns true, and records `text`, if it has not been logged in the last minute.
     pub fn should_log(&self, text: &str) -> bool {
-        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        recent.retain(|_, logged_at| logged_at.elapsed_ns() < THROTTLE_INTERVAL_NS);
-        if recent.contains_key(text) {
+        let mut recent_messages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        recent_messages.retain(|_, logged_at| logged_at.elapsed_ns() < THROTTLE_INTERVAL_NS);
+        if recent_messages.contains_key(text) {
             return false;
         }
-        if recent.len() < MAX_TRACKED_MESSAGES {
-            recent.insert(text.to_owned(), Stopwatch::start());
+        if recent_messages.len() < MAX_TRACKED_MESSAGES {
+            recent_messages.insert(text.to_owned(), Stopwatch::start());
         }
         true
     }

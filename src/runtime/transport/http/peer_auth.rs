@@ -117,7 +117,7 @@ fn parse_nonce(headers: &HeaderMap) -> Option<Nonce> {
     decoded.try_into().ok()
 }
 
-fn hex(bytes: &[u8]) -> HeaderValue {
+fn hex_header_value(bytes: &[u8]) -> HeaderValue {
     HeaderValue::from_str(&HEXLOWER.encode(bytes)).expect("hex is ASCII")
 }
 
@@ -161,7 +161,8 @@ pub(super) struct AuthState {
 }
 
 impl AuthState {
-    /// Returns true if this node's secrets have changed since they were recorded here.
+    /// Returns true if this node's cluster secrets have changed since this `AuthState` captured
+    /// them.
     pub fn is_outdated(&self, auth: &PeerAuthenticator) -> bool {
         match (&self.local_secrets, auth.secrets.as_ref()) {
             (Some(local_secrets), Some(secrets)) => !Arc::ptr_eq(local_secrets, &secrets.get()),
@@ -259,7 +260,7 @@ impl PeerAuthenticator {
             let local_nonce = random_nonce();
             *pending_challenge = Some((local_nonce, local_headers.clone()));
             let channel_binding = connection.channel_binding;
-            return Err(Box::new(challenge(
+            return Err(Box::new(challenge_response(
                 &secrets,
                 request_headers,
                 local_headers,
@@ -297,7 +298,7 @@ impl PeerAuthenticator {
 }
 
 /// Builds the 401 response that authenticates this node and challenges the dialer.
-fn challenge(
+fn challenge_response(
     secrets: &Secrets,
     request_headers: &HeaderMap,
     local_headers: HeaderMap,
@@ -317,7 +318,7 @@ fn challenge(
     let mut response = problem(StatusCode::UNAUTHORIZED, "proof_needed", detail);
     let headers = response.headers_mut();
     headers.extend(local_headers);
-    headers.insert(NONCE_HEADER, hex(&nonces[1]));
+    headers.insert(NONCE_HEADER, hex_header_value(&nonces[1]));
     headers.insert(PROOF_HEADER, proofs);
     headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Kinfold-Peer"));
     response
@@ -345,7 +346,7 @@ pub(super) async fn send_authenticated(
         return Ok(sender.send_request(request).await?);
     };
     let local_nonce = random_nonce();
-    request.headers_mut().insert(NONCE_HEADER, hex(&local_nonce));
+    request.headers_mut().insert(NONCE_HEADER, hex_header_value(&local_nonce));
     let mut retry = Request::new(Empty::new());
     *retry.uri_mut() = request.uri().clone();
     *retry.headers_mut() = request.headers().clone();
@@ -355,8 +356,8 @@ pub(super) async fn send_authenticated(
         parse_nonce(response.headers()).filter(|_| response.headers().contains_key(PROOF_HEADER));
     let Some(peer_nonce) = peer_nonce.filter(|_| response.status() == StatusCode::UNAUTHORIZED)
     else {
-        // Pass rejections through. A success without a proof could come from an impostor, so it
-        // counts as an authentication failure.
+        // The peer sent no challenge. Return an error response unchanged, but count a success
+        // response as an authentication failure, because it could come from an impostor.
         let is_granted =
             response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS;
         if is_granted {
@@ -383,7 +384,7 @@ pub(super) async fn send_authenticated(
             .map(|secret| transcript.with_hmac_input(DIALER_ROLE, |parts| secret.sign(parts)[0]))
     };
     let proof = match proof {
-        Some(proof) => hex(&proof),
+        Some(proof) => hex_header_value(&proof),
         None => {
             auth.handle_auth_failure(PeerAuthError::SecretMismatch { peer: peer() })?;
             HeaderValue::from_static(NO_PROOF)

@@ -51,7 +51,7 @@ pub fn not_ready_response() -> Response<Full<Bytes>> {
     HandshakeError::NotParticipating.to_response()
 }
 
-/// Queries the node at `address` for its record of this node's name.
+/// Asks the peer at `address` for its membership record of the member that has this node's name.
 pub async fn request_peer_report(identity: &TransportIdentity, address: &Address) -> QueryOutcome {
     match timeout(QUERY_TIMEOUT, fetch_report(identity, address)).await {
         Ok(Ok(Some(report))) => QueryOutcome::Report(Box::new(report)),
@@ -62,7 +62,7 @@ pub async fn request_peer_report(identity: &TransportIdentity, address: &Address
 
 /// Returns true if the connection was refused or the host name does not resolve.
 fn is_peer_absent(error: &io::Error) -> bool {
-    // DNS failures have no dedicated `ErrorKind`.
+    // Detect DNS failures by their message, because they have no dedicated `ErrorKind`.
     error.kind() == ErrorKind::ConnectionRefused
         || error.raw_os_error().is_none() && error.to_string().contains("lookup address")
 }
@@ -75,7 +75,7 @@ async fn fetch_report(
     // Omit the cluster id: every node accepts a handshake that has none.
     let unjoined_identity = TransportIdentity::new(&identity.name, &identity.address);
     let Some(mut request) =
-        handshake::request::<Empty<Bytes>>(&unjoined_identity, &versions, address)
+        handshake::build_request::<Empty<Bytes>>(&unjoined_identity, &versions, address)
     else {
         return Ok(None);
     };

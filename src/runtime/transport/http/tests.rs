@@ -26,18 +26,18 @@ mod versions;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The inputs delivered to each test node, keyed by node name.
+/// The messages and connection events delivered to each test node, keyed by node name.
 #[derive(Default)]
 struct Inboxes {
     inputs: Mutex<BTreeMap<String, Vec<Input>>>,
-    changed: Condvar,
+    input_arrived: Condvar,
 }
 
 impl Inboxes {
     fn wait<T>(&self, mut check: impl FnMut(&mut BTreeMap<String, Vec<Input>>) -> Option<T>) -> T {
         let mut found = None;
         let (inputs, _) = self
-            .changed
+            .input_arrived
             .wait_timeout_while(
                 self.inputs.lock().expect("lock is not poisoned"),
                 TEST_TIMEOUT,
@@ -112,19 +112,19 @@ impl SocketCluster {
         }
         let (inboxes, node_name) = (self.inboxes.clone(), name.to_owned());
         inboxes.inputs.lock().expect("lock is not poisoned").remove(name);
-        let deliver: DeliverFn = Arc::new(move |arrived: &mut Vec<Input>| {
+        let deliver: DeliverFn = Arc::new(move |new_inputs: &mut Vec<Input>| {
             let mut inputs = inboxes.inputs.lock().expect("lock is not poisoned");
-            inputs.entry(node_name.clone()).or_default().append(arrived);
-            inboxes.changed.notify_all();
+            inputs.entry(node_name.clone()).or_default().append(new_inputs);
+            inboxes.input_arrived.notify_all();
         });
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .expect("a runtime");
-        let entered = runtime.enter();
+        let runtime_guard = runtime.enter();
         let transport = HttpTransport::with_max_format_version(identity, deliver, max_version);
-        drop(entered);
+        drop(runtime_guard);
         runtime.spawn(listen(listener, transport.clone()));
         let node = TestNode { runtime, transport };
         self.nodes.insert(name.to_owned(), node);
@@ -183,7 +183,8 @@ impl TestCluster for SocketCluster {
     }
 
     fn unresponsive_address(&mut self) -> Address {
-        // The kernel accepts connections into the backlog, but they are never read.
+        // Bind a listener that never accepts: the kernel completes connections into the backlog,
+        // but nothing reads from them.
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         self.unresponsive_listeners.push(listener);
@@ -220,8 +221,8 @@ fn nodes_of_different_clusters_reject_each_other() {
     net.send("a", "joiner", probe(3));
     let inputs = net.wait_for_inputs("joiner", &|inputs| !inputs.is_empty());
     assert!(matches!(inputs[..], [Input::Peer { .. }]));
-    // After joining A's cluster, the node repeats the handshake without losing a message. B, which
-    // is in another cluster, now rejects it.
+    // After joining A's cluster, the joiner repeats the handshake without losing a message. B,
+    // which is in another cluster, now rejects the joiner.
     net.join("joiner", 7);
     net.send("joiner", "a", probe(4));
     let inputs = net.wait_for_inputs("a", &|inputs| !inputs.is_empty());
@@ -236,8 +237,8 @@ fn cluster_mismatch_error_names_both_clusters() {
     let mut net = SocketCluster::default();
     net.clusters = BTreeMap::from([("b".into(), 8)]);
     net.start("b");
-    let offer = raw_handshake_request("a", "0000000000000007", "3");
-    let text = send_raw_request(&net, "b", &offer);
+    let handshake_request = raw_handshake_request("a", "0000000000000007", "3");
+    let text = send_raw_request(&net, "b", &handshake_request);
     assert!(text.starts_with("HTTP/1.1 409 "), "{text}");
     assert!(text.contains("application/problem+json"), "{text}");
     assert!(text.contains("0000000000000007") && text.contains("0000000000000008"));
@@ -255,8 +256,8 @@ fn node_rejects_peer_with_same_name() {
 fn request_without_upgrade_gets_426() {
     let mut net = SocketCluster::default();
     net.start("b");
-    let plain = format!("GET {PEER_PATH} HTTP/1.1\r\nhost: b\r\nconnection: close\r\n\r\n");
-    let text = send_raw_request(&net, "b", &plain);
+    let plain_request = format!("GET {PEER_PATH} HTTP/1.1\r\nhost: b\r\nconnection: close\r\n\r\n");
+    let text = send_raw_request(&net, "b", &plain_request);
     assert!(text.starts_with("HTTP/1.1 426 "), "{text}");
     assert!(text.contains("upgrade: kinfold-peer/1\r\n"), "{text}");
 }
@@ -297,12 +298,12 @@ fn read_response(stream: &mut TcpStream) -> String {
 fn corrupt_frame_closes_only_its_connection() {
     let mut net = SocketCluster::default();
     net.start("b");
-    let mut good = BytesMut::new();
-    frame::encode(&write(b"value"), FIRST_VERSION, &mut good).expect("small");
-    let mut corrupt = good.clone();
-    let last = corrupt.len() - 1;
-    corrupt[last] ^= 1;
-    for bad in [&corrupt[..], &[0xff; 100], &[0; 100]] {
+    let mut valid_frame = BytesMut::new();
+    frame::encode(&write(b"value"), FIRST_VERSION, &mut valid_frame).expect("small");
+    let mut corrupt_frame = valid_frame.clone();
+    let last = corrupt_frame.len() - 1;
+    corrupt_frame[last] ^= 1;
+    for invalid_bytes in [&corrupt_frame[..], &[0xff; 100], &[0; 100]] {
         let mut stream = connect_raw(&net, "b", &raw_handshake_request("raw", "none", "3"));
         let head = read_response(&mut stream);
         assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
@@ -310,12 +311,13 @@ fn corrupt_frame_closes_only_its_connection() {
         assert!(head.contains("kinfold-node: b\r\n"), "{head}");
         let peer_info = net.transport("b").address_of(NodeId::from_name("raw"));
         assert_eq!(peer_info.as_deref(), Some("127.0.0.1:1"));
-        stream.write_all(&good).expect("write succeeds");
-        stream.write_all(bad).expect("write succeeds");
+        stream.write_all(&valid_frame).expect("write succeeds");
+        stream.write_all(invalid_bytes).expect("write succeeds");
         // Only the messages before the corrupt frame are delivered.
         let inputs = net.wait_for_inputs("b", &|inputs| !inputs.is_empty());
         assert!(matches!(inputs[..], [Input::Peer { .. }]));
-        // The close may arrive as a TCP reset, because the node leaves bytes unread.
+        // Read until EOF or an error: the close may arrive as a TCP reset, because the node leaves
+        // bytes unread.
         while matches!(stream.read(&mut [0; 64]), Ok(1..)) {}
         let is_disconnected = || net.nodes["b"].transport.stats().incoming_connections == 0;
         wait_until(is_disconnected);
@@ -488,7 +490,7 @@ fn messages_per_second() {
     let message = write(&[7; 1024]);
     let clock = kinfold_base::clock::SystemClock::new();
     let now = || kinfold_base::clock::Clock::now(&clock).monotonic_ms;
-    let started = now();
+    let started_ms = now();
     let address = net.address("b");
     for _ in 0..count {
         // Throttle the sender, so that the queue never overflows.
@@ -498,18 +500,22 @@ fn messages_per_second() {
         net.transport("a").send(NodeId::from_name("b"), &address, message.clone());
     }
     let inputs = net.wait_for_inputs("b", &|inputs| inputs.len() >= count);
-    let elapsed_ms = now() - started;
+    let elapsed_ms = now() - started_ms;
     println!("{} messages in {elapsed_ms} ms", inputs.len());
     let mut out = BytesMut::new();
-    let started = now();
+    let started_ms = now();
     for _ in 0..count {
         out.clear();
         frame::encode(&message, NEWEST, &mut out).expect("small");
     }
-    let encoded = now();
+    let encode_end_ms = now();
     for _ in 0..count {
         frame::decode_one(out.chunk(), NEWEST).expect("good");
     }
-    let decoded = now();
-    println!("{count} encoded in {} ms, decoded in {} ms", encoded - started, decoded - encoded);
+    let decode_end_ms = now();
+    println!(
+        "{count} encoded in {} ms, decoded in {} ms",
+        encode_end_ms - started_ms,
+        decode_end_ms - encode_end_ms
+    );
 }

@@ -31,20 +31,20 @@ async fn write_with_stall_timeout(
 ) -> Result<(), (usize, io::Error)> {
     let mut offset = 0;
     // Fast path: the kernel usually accepts all bytes immediately, so no timer is needed.
-    let mut step =
+    let mut write_poll =
         poll_fn(|context| Poll::Ready(poll_write_remaining(io, bytes, &mut offset, context))).await;
-    while step.is_pending() {
+    while write_poll.is_pending() {
         let previous_offset = offset;
         let progress =
             poll_fn(|context| match poll_write_remaining(io, bytes, &mut offset, context) {
                 Poll::Pending if offset == previous_offset => Poll::Pending,
                 result => Poll::Ready(result),
             });
-        step = timeout(stall_timeout, progress)
+        write_poll = timeout(stall_timeout, progress)
             .await
             .unwrap_or_else(|_| Poll::Ready(Err(ErrorKind::TimedOut.into())));
     }
-    match step {
+    match write_poll {
         Poll::Ready(Err(error)) => Err((offset, error)),
         _ => Ok(()),
     }

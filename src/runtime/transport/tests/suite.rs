@@ -181,15 +181,15 @@ pub fn peer_crash_is_reported_once_and_link_reconnects(cluster: &mut dyn TestClu
 
 pub fn full_queue_reports_overloaded(cluster: &mut dyn TestCluster) {
     cluster.start("a");
-    let max = cluster.max_queued() as u64;
+    let queue_capacity = cluster.max_queued() as u64;
     let address = cluster.unresponsive_address();
-    for id in 0..max + 5 {
+    for id in 0..queue_capacity + 5 {
         let transport = cluster.transport("a");
         transport.send(NodeId::from_name("b"), &address, probe(id));
     }
-    let total = max + 5;
+    let total = queue_capacity + 5;
     let inputs = cluster.wait_for_inputs("a", &|inputs| inputs.len() as u64 >= total);
-    let (mut overloaded, mut unreachable) = (Vec::new(), Vec::new());
+    let (mut overloaded, mut unreachable_ids) = (Vec::new(), Vec::new());
     for input in inputs {
         let Input::Undelivered {
             message: Message::Probe { id }, overloaded: is_overloaded, ..
@@ -200,11 +200,11 @@ pub fn full_queue_reports_overloaded(cluster: &mut dyn TestCluster) {
         if is_overloaded {
             overloaded.push(id.0);
         } else {
-            unreachable.push(id.0);
+            unreachable_ids.push(id.0);
         }
     }
-    assert_eq!(overloaded, Vec::from_iter(max..total));
-    assert_eq!(unreachable, Vec::from_iter(0..max));
+    assert_eq!(overloaded, Vec::from_iter(queue_capacity..total));
+    assert_eq!(unreachable_ids, Vec::from_iter(0..queue_capacity));
 }
 
 /// Generates a `#[test]` for each conformance test. The argument is an expression that creates the

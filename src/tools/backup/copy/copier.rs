@@ -58,7 +58,7 @@ struct CopyStats {
 /// Items that cannot be converted for the target table, with the reasons.
 #[derive(Default)]
 struct ConflictList {
-    listed: BTreeMap<String, String>,
+    listed_conflicts: BTreeMap<String, String>,
     /// Number of conflicts beyond `MAX_LISTED_CONFLICTS`.
     unlisted_count: u64,
 }
@@ -71,7 +71,7 @@ type WorkerFn<'w, P> = dyn Fn(&ClusterClient, P) -> Result<(), BackupError> + Sy
 
 /// Copies items from the source table to the target table, with one thread per connection.
 pub struct ItemCopier<'a> {
-    pub sources: Vec<ClusterClient>,
+    pub cluster_clients: Vec<ClusterClient>,
     pub source_table: &'a TableInfo,
     partitions: u32,
     clock: ClusterClock,
@@ -103,7 +103,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl<'a> ItemCopier<'a> {
     pub fn new(
-        sources: &[ClusterClient],
+        cluster_clients: &[ClusterClient],
         cluster: &ClusterInfo,
         clock: ClusterClock,
         source_table: &'a TableInfo,
@@ -111,7 +111,7 @@ impl<'a> ItemCopier<'a> {
         r: u32,
     ) -> Self {
         ItemCopier {
-            sources: sources.to_vec(),
+            cluster_clients: cluster_clients.to_vec(),
             source_table,
             partitions: cluster.partitions,
             clock,
@@ -125,7 +125,11 @@ impl<'a> ItemCopier<'a> {
     /// quorum `r` and at foreground priority.
     pub fn for_cutover(&self, r: u32) -> ItemCopier<'a> {
         ItemCopier {
-            sources: self.sources.iter().map(ClusterClient::with_foreground_priority).collect(),
+            cluster_clients: self
+                .cluster_clients
+                .iter()
+                .map(ClusterClient::with_foreground_priority)
+                .collect(),
             stats: self.stats.clone(),
             r,
             ..*self
@@ -146,13 +150,15 @@ impl<'a> ItemCopier<'a> {
     /// Fails if any item could not be converted for the target table.
     pub fn check_conflicts(&self) -> Result<(), BackupError> {
         let conflicts = lock(&self.stats.conflicts);
-        if conflicts.listed.is_empty() {
+        if conflicts.listed_conflicts.is_empty() {
             return Ok(());
         }
-        let listed = conflicts.listed.iter();
+        let listed_conflicts = conflicts.listed_conflicts.iter();
         Err(BackupError::Conflicts {
             table: self.source_table.name.clone(),
-            conflicts: listed.map(|(name, reason)| (name.clone(), reason.clone())).collect(),
+            conflicts: listed_conflicts
+                .map(|(name, reason)| (name.clone(), reason.clone()))
+                .collect(),
             more: conflicts.unlisted_count,
         })
     }
@@ -169,10 +175,10 @@ impl<'a> ItemCopier<'a> {
             self.r,
             false,
             on_progress,
-            &|source, records| {
+            &|cluster_client, records| {
                 let target_items = self.target_items(records);
                 self.add_item_count(target_items.len());
-                self.send(source, target_items)
+                self.send(cluster_client, target_items)
             },
         )
     }
@@ -188,22 +194,23 @@ impl<'a> ItemCopier<'a> {
             self.r,
             false,
             on_progress,
-            &|source, records| {
+            &|cluster_client, records| {
                 lock(&source_key_hashes).extend(records.iter().filter_map(key_of).map(key_hash));
                 let target_items = self.target_items(records);
                 self.add_item_count(target_items.len());
-                let (stale_items, mismatches) = self.find_mismatches(source, target_items)?;
+                let (stale_items, mismatches) =
+                    self.find_mismatches(cluster_client, target_items)?;
                 total_mismatches.fetch_add(mismatches, Ordering::Relaxed);
-                self.send(source, stale_items)
+                self.send(cluster_client, stale_items)
             },
         )?;
         let source_key_hashes =
             source_key_hashes.into_inner().unwrap_or_else(PoisonError::into_inner);
-        self.for_each_page(&self.target.name, 1, true, on_progress, &|source, records| {
+        self.for_each_page(&self.target.name, 1, true, on_progress, &|cluster_client, records| {
             let target_keys = records.iter().filter_map(key_of);
             let deletions = target_keys.filter(|key| !source_key_hashes.contains(&key_hash(key)));
             let deletions = deletions.map(|key| (key.clone(), SiblingSet::new()));
-            self.send(source, deletions.collect())
+            self.send(cluster_client, deletions.collect())
         })?;
         Ok(total_mismatches.into_inner())
     }
@@ -217,9 +224,9 @@ impl<'a> ItemCopier<'a> {
         let keys: BTreeSet<ItemKey> = keys.into_iter().collect();
         let keys: Vec<ItemKey> = keys.into_iter().collect();
         let batches: Vec<&[ItemKey]> = keys.chunks(READ_BATCH_SIZE).collect();
-        self.run_parallel(&batches, on_progress, &|source, keys| {
-            let records = read_items(source, &self.source_table.name, self.r, keys)?;
-            self.send(source, self.target_items(records))
+        self.run_parallel(&batches, on_progress, &|cluster_client, keys| {
+            let records = read_items(cluster_client, &self.source_table.name, self.r, keys)?;
+            self.send(cluster_client, self.target_items(records))
         })
     }
 
@@ -232,11 +239,11 @@ impl<'a> ItemCopier<'a> {
     /// that are about to expire.
     fn find_mismatches(
         &self,
-        source: &ClusterClient,
+        cluster_client: &ClusterClient,
         expected: Vec<TargetItem>,
     ) -> Result<(Vec<TargetItem>, u64), BackupError> {
         let keys: Vec<ItemKey> = expected.iter().map(|(key, _)| key.clone()).collect();
-        let actual = read_items(source, &self.target.name, 1, &keys)?;
+        let actual = read_items(cluster_client, &self.target.name, 1, &keys)?;
         let compare_content_type = matches!(self.target.conversion, ItemConversion::Value);
         let content = |set: &SiblingSet| {
             let (_, version) = set.siblings().next()?;
@@ -266,23 +273,23 @@ impl<'a> ItemCopier<'a> {
     fn target_items(&self, records: Vec<BackupRecord>) -> Vec<TargetItem> {
         let now_us = self.clock.now_us();
         let target_items = records.into_iter().filter_map(|record| {
-            let (key, converted) = match record {
+            let (key, conversion_result) = match record {
                 BackupRecord::Item(key, _, set) => {
-                    let converted = self.convert_item(&key, set, now_us);
-                    (key, converted)
+                    let conversion_result = self.convert_item(&key, set, now_us);
+                    (key, conversion_result)
                 }
                 BackupRecord::ItemHash(key, _) => (key, Ok(SiblingSet::new())),
                 _ => return None,
             };
             let name = item_name(&self.source_table.name, &key);
             let mut conflicts = lock(&self.stats.conflicts);
-            match converted {
+            match conversion_result {
                 Ok(set) => {
-                    conflicts.listed.remove(&name);
+                    conflicts.listed_conflicts.remove(&name);
                     Some((key, set))
                 }
-                Err(reason) if conflicts.listed.len() < MAX_LISTED_CONFLICTS => {
-                    conflicts.listed.insert(name, reason.to_string());
+                Err(reason) if conflicts.listed_conflicts.len() < MAX_LISTED_CONFLICTS => {
+                    conflicts.listed_conflicts.insert(name, reason.to_string());
                     None
                 }
                 Err(_) => {
@@ -303,7 +310,7 @@ impl<'a> ItemCopier<'a> {
         now_us: u64,
     ) -> Result<SiblingSet, ConversionError> {
         let dot = self.dot_for_copy(&set);
-        let (response, state) = self.target.view.resolve(key, set, now_us);
+        let (response, state) = self.target.resolver.resolve(key, set, now_us);
         let value = match response {
             Response::Value(value) => value,
             Response::Siblings { set, reason, .. } => {
@@ -317,10 +324,10 @@ impl<'a> ItemCopier<'a> {
         let bytes = match &self.target.conversion {
             ItemConversion::Value => value.value,
             ItemConversion::State => state.ok_or(ConversionError::MissingState)?,
-            ItemConversion::Number(view) => {
+            ItemConversion::Number(resolver) => {
                 let number = serde_json::from_slice::<i64>(&value.value);
                 let number = number.map_err(|_| ConversionError::NotAnInteger)?;
-                let set = view.apply_operations(key, &[json!({ "set": number })]);
+                let set = resolver.apply_operations(key, &[json!({ "set": number })]);
                 set.ok_or(ConversionError::ValueRejected)?.0
             }
         };
@@ -332,8 +339,8 @@ impl<'a> ItemCopier<'a> {
         Ok(SiblingSet::delta(&Context::new(), dot, version))
     }
 
-    /// Returns the dot for a copied item. An item from a strict table keeps its dot, which encodes
-    /// the item version.
+    /// Returns the dot (unique write id) for a copied item. An item from a strict table keeps its
+    /// dot, which encodes the item version.
     fn dot_for_copy(&self, set: &SiblingSet) -> Dot {
         let first = set.siblings().next().map(|(dot, _)| dot);
         let actor = Actor { node: NodeId::from_name("a copy"), epoch: Epoch(0) };
@@ -342,7 +349,11 @@ impl<'a> ItemCopier<'a> {
     }
 
     /// Writes items to the target table in batches.
-    fn send(&self, source: &ClusterClient, items: Vec<TargetItem>) -> Result<(), BackupError> {
+    fn send(
+        &self,
+        cluster_client: &ClusterClient,
+        items: Vec<TargetItem>,
+    ) -> Result<(), BackupError> {
         let CopyTarget { name, run_id, .. } = self.target;
         let count = items.len() as u64;
         let mut batch = Vec::new();
@@ -350,7 +361,7 @@ impl<'a> ItemCopier<'a> {
         while let Some((key, set)) = items.next() {
             backup_stream::write(BackupRecord::Item(key, set.hash(), set), &mut batch);
             if batch.len() >= WRITE_BATCH_BYTES || items.peek().is_none() {
-                source.copy_items(name, run_id, Bytes::from(std::mem::take(&mut batch)))?;
+                cluster_client.copy_items(name, run_id, Bytes::from(std::mem::take(&mut batch)))?;
             }
         }
         self.stats.sent_count.fetch_add(count, Ordering::Relaxed);
@@ -368,7 +379,7 @@ impl<'a> ItemCopier<'a> {
     ) -> Result<(), BackupError> {
         let segment_count = SCAN_SEGMENTS.min(self.partitions);
         let segments: Vec<u32> = (1..=segment_count).collect();
-        self.run_parallel(&segments, on_progress, &|source, segment_number| {
+        self.run_parallel(&segments, on_progress, &|cluster_client, segment_number| {
             let request = SegmentRequest {
                 table,
                 segment: (*segment_number, segment_count),
@@ -378,8 +389,9 @@ impl<'a> ItemCopier<'a> {
             };
             let mut cursor = None;
             loop {
-                let (records, next_cursor, _) = source.scan_page(&request, cursor.as_deref())?;
-                on_page(source, records)?;
+                let (records, next_cursor, _) =
+                    cluster_client.scan_page(&request, cursor.as_deref())?;
+                on_page(cluster_client, records)?;
                 if next_cursor.is_none() {
                     return Ok(());
                 }
@@ -397,12 +409,12 @@ impl<'a> ItemCopier<'a> {
         work: &WorkerFn<'_, &'p P>,
     ) -> Result<(), BackupError> {
         let (next_index, aborted) = (AtomicUsize::new(0), AtomicBool::new(false));
-        let worker = |source: &ClusterClient| {
+        let worker = |cluster_client: &ClusterClient| {
             while let Some(task) = tasks.get(next_index.fetch_add(1, Ordering::Relaxed)) {
                 if aborted.load(Ordering::Relaxed) {
                     break;
                 }
-                if let Err(error) = work(source, task) {
+                if let Err(error) = work(cluster_client, task) {
                     aborted.store(true, Ordering::Relaxed);
                     return Err(error);
                 }
@@ -411,12 +423,12 @@ impl<'a> ItemCopier<'a> {
         };
         std::thread::scope(|scope| {
             let (alive_sender, done) = channel::<()>();
-            let sources = self.sources.iter().take(tasks.len());
-            let threads = sources.map(|source| {
+            let cluster_clients = self.cluster_clients.iter().take(tasks.len());
+            let threads = cluster_clients.map(|cluster_client| {
                 let (worker, alive_sender) = (&worker, alive_sender.clone());
                 scope.spawn(move || {
                     let _alive_sender = alive_sender;
-                    worker(source)
+                    worker(cluster_client)
                 })
             });
             let threads: Vec<_> = threads.collect();
@@ -449,7 +461,7 @@ fn key_of(record: &BackupRecord) -> Option<&ItemKey> {
 
 /// Reads the items with the given keys, preserving their order.
 fn read_items(
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     table: &str,
     r: u32,
     keys: &[ItemKey],
@@ -457,7 +469,7 @@ fn read_items(
     let mut records = Vec::with_capacity(keys.len());
     while records.len() < keys.len() {
         // A node may return fewer items than requested, but always at least one.
-        let batch = source.get_items(table, r, &keys[records.len()..])?;
+        let batch = cluster_client.get_items(table, r, &keys[records.len()..])?;
         if batch.is_empty() {
             return Err(backup_stream::BackupStreamError::Truncated.into());
         }

@@ -25,22 +25,25 @@ const MAX_COMPARE_PASSES: u32 = 5;
 
 /// Fails if a node is down, because it could accept writes to the source table when it returns.
 /// Then waits for hinted handoff to drain.
-pub fn check_all_nodes_up(sources: &[ClusterClient], table: &str) -> Result<(), BackupError> {
-    let members = sources[0].members()?;
+pub fn check_all_nodes_up(
+    cluster_clients: &[ClusterClient],
+    table: &str,
+) -> Result<(), BackupError> {
+    let members = cluster_clients[0].members()?;
     let down_nodes = members.iter().filter(|member| !member.is_up);
     let down_nodes: Vec<&str> = down_nodes.map(|member| &*member.name).collect();
     if down_nodes.is_empty() {
-        wait_for_hints(sources)
+        wait_for_hints(cluster_clients)
     } else {
         Err(BackupError::NodesDown { table: table.to_owned(), nodes: down_nodes.join(", ") })
     }
 }
 
 /// Waits until none of the given nodes has pending hints.
-fn wait_for_hints(sources: &[ClusterClient]) -> Result<(), BackupError> {
+fn wait_for_hints(cluster_clients: &[ClusterClient]) -> Result<(), BackupError> {
     let stopwatch = Stopwatch::start();
-    for source in sources {
-        while source.members()?.iter().any(|member| member.pending_hints > 0) {
+    for cluster_client in cluster_clients {
+        while cluster_client.members()?.iter().any(|member| member.pending_hints > 0) {
             if stopwatch.elapsed_ns() > CUTOVER_STEP_TIMEOUT.as_nanos() as u64 {
                 return Err(BackupError::HandoffPending);
             }
@@ -56,42 +59,42 @@ pub fn cut_over(
     plan: &CopyPlan,
     copier: &ItemCopier<'_>,
     r: u32,
-    follower: &mut ChangeFeedReader,
+    feed_reader: &mut ChangeFeedReader,
     on_progress: ProgressCallback<'_>,
 ) -> Result<(), BackupError> {
-    let source = follower.source.clone();
-    // A node may have gone down since the copy started.
-    check_all_nodes_up(&copier.sources, &plan.from)?;
+    let cluster_client = feed_reader.cluster_client.clone();
+    // Check again that all nodes are up: a node may have gone down since the table copy started.
+    check_all_nodes_up(&copier.cluster_clients, &plan.from)?;
     let copier = copier.for_cutover(r);
-    let result = block_writes(&source, plan, &copier.sources)
-        .and_then(|()| follower.drain(&copier, on_progress))
+    let result = block_writes(&cluster_client, plan, &copier.cluster_clients)
+        .and_then(|()| feed_reader.drain(&copier, on_progress))
         .and_then(|()| sync_until_equal(&copier, plan, on_progress))
-        .and_then(|()| check_writes_blocked(&source, plan));
+        .and_then(|()| check_writes_blocked(&cluster_client, plan));
     if let Err(error) = result {
         return Err(BackupError::SwitchoverFailed {
             table: plan.from.clone(),
-            accepts_writes: unblock_writes(&source, plan, copier.run_id()),
+            accepts_writes: unblock_writes(&cluster_client, plan, copier.run_id()),
             source: Box::new(error),
         });
     }
-    // From here on the source table stays read-only even on error, because the target table may
-    // already be open.
-    source.patch_table(&plan.to, &json!({"restoring": null}))?;
+    // Open the target table to clients. If this request fails, the source table stays read-only,
+    // because the request may still have taken effect.
+    cluster_client.patch_table(&plan.to, &json!({"restoring": null}))?;
     Ok(())
 }
 
 /// Makes the source table read-only and waits until every node has persisted that.
 fn block_writes(
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     plan: &CopyPlan,
-    sources: &[ClusterClient],
+    cluster_clients: &[ClusterClient],
 ) -> Result<(), BackupError> {
     let stopwatch = Stopwatch::start();
     let has_time = || stopwatch.elapsed_ns() < CUTOVER_STEP_TIMEOUT.as_nanos() as u64;
     loop {
-        let response = source.patch_table(&plan.from, &json!({ "moved_to": plan.to }))?;
-        let unconfirmed = response["unconfirmed"].as_array().cloned();
-        match unconfirmed {
+        let response = cluster_client.patch_table(&plan.from, &json!({ "moved_to": plan.to }))?;
+        let unconfirmed_nodes = response["unconfirmed"].as_array().cloned();
+        match unconfirmed_nodes {
             Some(nodes) if nodes.is_empty() => break,
             Some(_) if has_time() => std::thread::sleep(POLL_INTERVAL),
             nodes => {
@@ -104,25 +107,28 @@ fn block_writes(
             }
         }
     }
-    wait_for_hints(sources)
+    wait_for_hints(cluster_clients)
 }
 
 /// Makes the source table writable again. Returns false if that fails, or if another copy run has
 /// taken over and needs the table read-only.
-fn unblock_writes(source: &ClusterClient, plan: &CopyPlan, run_id: &str) -> bool {
-    let Ok(tables) = source.tables() else {
+fn unblock_writes(cluster_client: &ClusterClient, plan: &CopyPlan, run_id: &str) -> bool {
+    let Ok(tables) = cluster_client.tables() else {
         return false;
     };
     let target_table = tables.iter().find(|table| table.name == plan.to);
     let is_superseded = target_table
         .is_some_and(|target_table| target_table.definition.restoring.as_deref() != Some(run_id));
     let patch = json!({"moved_to": null});
-    !is_superseded && source.patch_table(&plan.from, &patch).is_ok()
+    !is_superseded && cluster_client.patch_table(&plan.from, &patch).is_ok()
 }
 
 /// Fails if another client made the source table writable again during the cutover.
-fn check_writes_blocked(source: &ClusterClient, plan: &CopyPlan) -> Result<(), BackupError> {
-    let tables = source.tables()?;
+fn check_writes_blocked(
+    cluster_client: &ClusterClient,
+    plan: &CopyPlan,
+) -> Result<(), BackupError> {
+    let tables = cluster_client.tables()?;
     let source_table = tables.iter().find(|table| table.name == plan.from);
     let moved_to =
         source_table.and_then(|source_table| source_table.definition.moved_to.as_deref());

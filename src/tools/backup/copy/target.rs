@@ -33,7 +33,7 @@ pub struct CopyTarget {
     pub resumed: bool,
     pub conversion: ItemConversion,
     /// Resolves the source table's siblings to the values that clients see.
-    pub view: ValueResolver,
+    pub resolver: ValueResolver,
 }
 
 /// How an item of the source table is converted for the target table.
@@ -49,10 +49,10 @@ pub enum ItemConversion {
 /// Creates or reuses the target table. The table stays closed to clients until its `restoring`
 /// setting is cleared.
 pub fn prepare_target(
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
     source_table: &TableInfo,
-    existing: Option<&TableInfo>,
+    existing_table: Option<&TableInfo>,
     name: &str,
     run_id: &str,
 ) -> Result<CopyTarget, BackupError> {
@@ -65,28 +65,42 @@ pub fn prepare_target(
             source_table.name
         ));
     }
-    let module = source.module_of(source_table)?;
-    let resumed = match existing {
+    let module = cluster_client.module_of(source_table)?;
+    let resumed = match existing_table {
         None => {
-            source.put_table(name, &target_definition(source_table, module.as_ref(), run_id))?;
+            cluster_client
+                .put_table(name, &target_definition(source_table, module.as_ref(), run_id))?;
             false
         }
-        Some(existing) => reuse_existing_table(source, cluster, source_table, existing, run_id)?,
+        Some(existing_table) => {
+            reuse_existing_table(cluster_client, cluster, source_table, existing_table, run_id)?
+        }
     };
-    let tables = source.tables()?;
+    let tables = cluster_client.tables()?;
     let target_table = tables.iter().find(|table| table.name == name);
     let target_table =
         target_table.ok_or_else(|| BackupError::NoSuchTable(name.to_owned(), "in the cluster"))?;
     let mut module_cache = ModuleCache::default();
-    let conversion =
-        choose_conversion(source, source_table, module.as_ref(), target_table, &mut module_cache)?;
-    let view = ValueResolver::new(
+    let conversion = choose_conversion(
+        cluster_client,
+        source_table,
+        module.as_ref(),
+        target_table,
+        &mut module_cache,
+    )?;
+    let resolver = ValueResolver::new(
         &source_table.name,
         source_table.definition.clone(),
         module.as_ref(),
         &mut module_cache,
     )?;
-    Ok(CopyTarget { name: name.to_owned(), run_id: run_id.to_owned(), resumed, conversion, view })
+    Ok(CopyTarget {
+        name: name.to_owned(),
+        run_id: run_id.to_owned(),
+        resumed,
+        conversion,
+        resolver,
+    })
 }
 
 /// Derives the definition of the strict target table from the source table's definition.
@@ -106,7 +120,7 @@ fn target_definition(
             json.remove("reconciler_digest");
         }
         Some(module) if module.is_data_type => {}
-        // A strict table has no siblings, so it needs no merge module.
+        // Remove any merge module: a strict table has no siblings to merge.
         _ => {
             json.remove("reconciler");
             json.remove("reconciler_digest");
@@ -120,32 +134,32 @@ fn target_definition(
 /// Closes an existing table to clients so that it can be the copy target. Returns true if this
 /// resumes an earlier run.
 fn reuse_existing_table(
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     cluster: &ClusterInfo,
     source_table: &TableInfo,
-    existing: &TableInfo,
+    existing_table: &TableInfo,
     run_id: &str,
 ) -> Result<bool, BackupError> {
-    let name = &existing.name;
-    if !existing.definition.is_strict()
-        || existing.definition.sort_keys != source_table.definition.sort_keys
+    let name = &existing_table.name;
+    if !existing_table.definition.is_strict()
+        || existing_table.definition.sort_keys != source_table.definition.sort_keys
     {
         return unsupported(format!(
             "table {name} already exists and is {}; choose another name",
-            if existing.definition.is_strict() {
+            if existing_table.definition.is_strict() {
                 "incompatible: only one of the two tables has sort keys"
             } else {
                 "not a strict table"
             }
         ));
     }
-    let close = || source.patch_table(name, &json!({ "restoring": run_id }));
-    match &existing.definition.restoring {
+    let close_to_clients = || cluster_client.patch_table(name, &json!({ "restoring": run_id }));
+    match &existing_table.definition.restoring {
         Some(earlier_run)
             if earlier_run.starts_with(&format!("{COPY_SOURCE_PREFIX}{},", source_table.name)) =>
         {
             // Overwriting the run id fences off an earlier run that is still in progress.
-            close()?;
+            close_to_clients()?;
             return Ok(true);
         }
         Some(_) => {
@@ -155,14 +169,15 @@ fn reuse_existing_table(
         }
         None => {}
     }
-    let has_items = || is_empty(source, cluster, existing).map(|is_empty| !is_empty);
+    let has_items = || is_empty(cluster_client, cluster, existing_table).map(|is_empty| !is_empty);
     let mut is_in_use = has_items()?;
     if !is_in_use {
-        close()?;
-        // A client may have written between the first check and closing the table.
+        close_to_clients()?;
+        // Check for items again: a client may have written between the first check and the closing
+        // of the table.
         is_in_use = has_items()?;
         if is_in_use {
-            source.patch_table(name, &json!({"restoring": null}))?;
+            cluster_client.patch_table(name, &json!({"restoring": null}))?;
         }
     }
     if is_in_use {
@@ -176,30 +191,31 @@ fn reuse_existing_table(
 
 /// Chooses how to convert items, based on the modules of the two tables.
 fn choose_conversion(
-    source: &ClusterClient,
+    cluster_client: &ClusterClient,
     source_table: &TableInfo,
     module: Option<&ReconcilerModule>,
     target_table: &TableInfo,
     module_cache: &mut ModuleCache,
 ) -> Result<ItemConversion, BackupError> {
-    let Some(target_module) = source.module_of(target_table)?.filter(|module| module.is_data_type)
+    let Some(target_module) =
+        cluster_client.module_of(target_table)?.filter(|module| module.is_data_type)
     else {
         return Ok(ItemConversion::Value);
     };
-    let is_same =
+    let is_same_data_type =
         |module: &&ReconcilerModule| module.is_data_type && module.name == target_module.name;
-    if module.filter(is_same).is_some() {
+    if module.filter(is_same_data_type).is_some() {
         return Ok(ItemConversion::State);
     }
-    let view = ValueResolver::new(
+    let resolver = ValueResolver::new(
         &target_table.name,
         target_table.definition.clone(),
         Some(&target_module),
         module_cache,
     )?;
     let probe_key = ItemKey::new(TableId(0), b"any", None);
-    if view.value_after(&probe_key, &[json!({"set": 7})]) == Some(json!(7)) {
-        Ok(ItemConversion::Number(Box::new(view)))
+    if resolver.value_after(&probe_key, &[json!({"set": 7})]) == Some(json!(7)) {
+        Ok(ItemConversion::Number(Box::new(resolver)))
     } else {
         unsupported(format!(
             "the items of {} cannot be copied to {}, whose data type is {}: specify a table of \

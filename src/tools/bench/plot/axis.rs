@@ -9,7 +9,7 @@ pub struct Axis {
     low: f64,
     high: f64,
     is_log: bool,
-    /// Pixel coordinate of `low`.
+    /// Pixel coordinate of the axis's minimum value.
     start_px: f64,
     end_px: f64,
 }

@@ -19,8 +19,8 @@ const CRASH_WITHIN_EVENTS: u64 = 100;
 /// Nodes leave or are removed only above this cluster size, so that every partition keeps three
 /// primaries.
 const MIN_MEMBERS: usize = 3;
-/// Minimum age of a disk snapshot when it is restored, in gossip rounds. By then, peers have seen
-/// heartbeats beyond the snapshot's lease and can detect the rollback.
+/// Minimum age of a disk snapshot at restore time, in gossip rounds. By then, peers have seen
+/// higher heartbeat numbers than the snapshot had reserved, and so can detect the rollback.
 const MIN_SNAPSHOT_AGE_ROUNDS: u64 = 15;
 
 /// Returns true if the node is running and has no scheduled crash.
@@ -89,11 +89,11 @@ impl Nemesis {
                 HealAction::ResetNetwork(kind)
             }
             FaultKind::Loss => {
-                sim.network.extra_loss = 5 + self.random_below(50);
+                sim.network.extra_loss_percent = 5 + self.random_below(50);
                 HealAction::ResetNetwork(kind)
             }
             FaultKind::Duplication => {
-                sim.network.extra_duplication = 10 + self.random_below(90);
+                sim.network.extra_duplication_percent = 10 + self.random_below(90);
                 HealAction::ResetNetwork(kind)
             }
             FaultKind::OneWayCut => {
@@ -209,8 +209,8 @@ impl Nemesis {
                 sim.wipe(node);
                 self.has_data_loss = true;
                 sim.trace_event(None, || format!("the disk of n{node} is wiped"));
-                // The node restarts only when no other fault is active, so that it can be rebuilt
-                // from all other primaries.
+                // Schedule no restart: the wiped node restarts once no other fault is active, so
+                // that all other replicas are available for its rebuild.
                 self.count_fault(kind);
                 return None;
             }

@@ -12,15 +12,17 @@ use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::Version;
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
 
-/// Index of a derivation in the ledger.
+/// Index of a [`Derivation`] (an item version and its inputs) in the list of all recorded
+/// derivations.
 pub type DerivationId = usize;
 
-/// The way in which a version was produced.
+/// How an item version was produced: by a client write, a merge or an operation.
 #[derive(Clone, Debug)]
 pub enum DerivationKind {
     /// The version was written by a client.
     Write,
-    /// The inputs were merged in dot order, as nodes do.
+    /// The input siblings were merged in ascending order of their dots (write identifiers), as
+    /// nodes do.
     Merge,
     /// The inputs were merged in the listed order instead of dot order. Only the checker does this.
     ReorderedMerge,
@@ -36,7 +38,7 @@ pub struct Derivation {
     pub inputs: Vec<DerivationId>,
     /// Ids of all client writes that contributed to this version.
     pub writes: BTreeSet<DerivationId>,
-    /// The version in the form in which it is passed to the module in later merges.
+    /// This item version as a sibling, ready to be passed to the module in later merges.
     pub sibling: ModuleSibling,
     /// The node that produced the version, or `None` if only the checker computed it.
     pub node: Option<usize>,
@@ -63,8 +65,8 @@ pub trait TestableModule {
 
     /// Returns true if two values are byte-identical or the module considers them equivalent.
     fn values_match(&self, left: &Option<Bytes>, right: &Option<Bytes>) -> bool {
-        let both = left.as_ref().zip(right.as_ref());
-        left == right || both.is_some_and(|(left, right)| self.considers_equal(left, right))
+        let value_pair = left.as_ref().zip(right.as_ref());
+        left == right || value_pair.is_some_and(|(left, right)| self.considers_equal(left, right))
     }
 }
 
@@ -89,7 +91,7 @@ impl RequestTemplate {
 
 /// Chooses the content type of a merged value by the same rule as a node.
 fn merged_content_type(inputs: &[ModuleSibling], value: &Option<Bytes>) -> Arc<str> {
-    let newest = |require_same_value: bool| {
+    let newest_content_type = |require_same_value: bool| {
         inputs
             .iter()
             .filter(|input| input.version.value.is_some())
@@ -99,8 +101,8 @@ fn merged_content_type(inputs: &[ModuleSibling], value: &Option<Bytes>) -> Arc<s
     };
     match value {
         None => Arc::from(""),
-        Some(_) => newest(true)
-            .or_else(|| newest(false))
+        Some(_) => newest_content_type(true)
+            .or_else(|| newest_content_type(false))
             .unwrap_or_else(|| Arc::from("application/octet-stream")),
     }
 }
@@ -149,8 +151,8 @@ impl<'a> DerivationEvaluator<'a> {
         }
     }
 
-    /// Evaluates a derivation, with memoization. Returns `None` if all its writes are omitted, and
-    /// the module's error if a call fails.
+    /// Recomputes the item version with this id, with memoization. Returns `None` if all
+    /// contributing writes are omitted, and the module's error if a module call fails.
     pub fn evaluate(&mut self, id: DerivationId) -> Result<Option<ModuleSibling>, String> {
         if let Some(cached) = self.cache.get(&id) {
             return Ok(cached.clone());

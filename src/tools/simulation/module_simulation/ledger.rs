@@ -27,8 +27,8 @@ const MAX_FLAT_MERGE_WRITES: usize = 24;
 /// Evidence of a module bug that can keep replicas from converging.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Counterexample {
-    /// The same writes produced two different values. `reordered` is true if only the input order
-    /// differed, which nodes do not control.
+    /// The same writes were merged into two different values. `reordered` is true if the two merges
+    /// differed only in the order of their inputs.
     Divergence { first: DerivationId, second: DerivationId, reordered: bool },
     /// The module returned an error instead of a merged value.
     MergeFailed { merge: DerivationId, reason: String },
@@ -36,8 +36,8 @@ pub enum Counterexample {
     RenderFailed { state: DerivationId, reason: String },
 }
 
-/// The fields that identify a merged version when it is passed to a module, which does not see the
-/// version's own dot.
+/// Identifies a merged sibling by item key, origin dot, timestamp and value. Needed because module
+/// requests omit a merged sibling's own dot.
 type VersionFingerprint = (ItemKey, Option<Dot>, u64, Option<Bytes>);
 
 /// Records the derivation of every version in a simulation round, and detects divergence.
@@ -47,7 +47,8 @@ pub struct VersionLedger {
     pub derivations: Vec<Derivation>,
     pub counterexample: Option<Counterexample>,
     pub stats: MergeStats,
-    /// True if the samples are generic rather than the module's own, so the module may reject them.
+    /// True if the sample values are generic fallbacks that the module did not supply. Rejecting
+    /// such a sample is not a module bug.
     pub may_reject_samples: bool,
     by_dot: BTreeMap<Dot, DerivationId>,
     /// Merged versions by fingerprint. The value is `None` if versions with different histories
@@ -57,8 +58,9 @@ pub struct VersionLedger {
     by_writes: BTreeMap<(ItemKey, BTreeSet<DerivationId>), DerivationId>,
     /// Module results not yet delivered to the state machine, keyed by (node, incarnation, job).
     pending_jobs: BTreeMap<(usize, u64, JobId), DerivationId>,
-    /// The derivation of the module response that a state machine is currently processing.
-    current_result: Option<DerivationId>,
+    /// Id of the item version in the module response that a state machine is currently processing,
+    /// if any.
+    current_result_id: Option<DerivationId>,
 }
 
 /// Counters collected during a module simulation.
@@ -108,7 +110,7 @@ impl VersionLedger {
             by_fingerprint: BTreeMap::new(),
             by_writes: BTreeMap::new(),
             pending_jobs: BTreeMap::new(),
-            current_result: None,
+            current_result_id: None,
         }
     }
 
@@ -278,12 +280,12 @@ impl VersionLedger {
                 (item.clone(), version.origin_dot, version.written_at_us, version.value.clone());
             return self.by_fingerprint.get(&fingerprint).copied().flatten();
         }
-        // A dot that was allocated but never stored is reused for the next write, so the contents
-        // must match too.
-        let existing = self.by_dot.get(&sibling.dot).copied();
-        let existing =
-            existing.filter(|existing| self.derivations[*existing].sibling.version == *version);
-        Some(existing.unwrap_or_else(|| self.record_write(item, sibling.clone(), at_ms)))
+        // Match on the sibling's contents as well as its dot, because a dot that was allocated but
+        // never stored is reused for the next write.
+        let existing_id = self.by_dot.get(&sibling.dot).copied();
+        let existing_id = existing_id
+            .filter(|existing_id| self.derivations[*existing_id].sibling.version == *version);
+        Some(existing_id.unwrap_or_else(|| self.record_write(item, sibling.clone(), at_ms)))
     }
 
     fn record_write(&mut self, item: &ItemKey, sibling: ModuleSibling, at_ms: u64) -> DerivationId {
@@ -303,19 +305,19 @@ impl VersionLedger {
 
     /// Marks a job's module response as the one that the state machine is about to process.
     pub fn begin_module_response(&mut self, node: usize, incarnation: u64, job: JobId) {
-        self.current_result = self.pending_jobs.remove(&(node, incarnation, job));
+        self.current_result_id = self.pending_jobs.remove(&(node, incarnation, job));
     }
 
     /// Records that the state machine has finished processing the module response.
     pub fn end_module_response(&mut self) {
-        self.current_result = None;
+        self.current_result_id = None;
     }
 
     /// Attributes new versions in a store update to the module response that the state machine is
     /// currently processing.
     pub fn on_store_request(&mut self, request: &StoreRequest) {
         let (Some(result_id), StoreRequest::Update { key, mutation, .. }) =
-            (self.current_result, request)
+            (self.current_result_id, request)
         else {
             return;
         };
@@ -328,14 +330,15 @@ impl VersionLedger {
             if self.find_version(dot, version).is_some() || !matches_result {
                 continue;
             }
-            // Overwriting is safe: any earlier version with this dot was never stored.
+            // Map the dot to this module result, replacing any earlier entry: an earlier sibling
+            // with the same dot was never stored.
             self.by_dot.insert(dot, result_id);
             let fingerprint =
                 (key.clone(), version.origin_dot, version.written_at_us, version.value.clone());
             let writes = &self.derivations[result_id].writes;
             let entry = self.by_fingerprint.entry(fingerprint).or_insert(Some(result_id));
             let is_same =
-                entry.is_some_and(|existing| self.derivations[existing].writes == *writes);
+                entry.is_some_and(|existing_id| self.derivations[existing_id].writes == *writes);
             if !is_same {
                 *entry = None;
             }
@@ -357,9 +360,10 @@ impl VersionLedger {
     /// version for the dot.
     pub fn find_version(&self, dot: Dot, version: &Version) -> Option<DerivationId> {
         let id = *self.by_dot.get(&dot)?;
-        let existing = &self.derivations[id].sibling.version;
-        let is_same = existing.value == version.value && existing.origin_dot == version.origin_dot;
-        (is_same && existing.written_at_us == version.written_at_us).then_some(id)
+        let recorded_version = &self.derivations[id].sibling.version;
+        let is_same = recorded_version.value == version.value
+            && recorded_version.origin_dot == version.origin_dot;
+        (is_same && recorded_version.written_at_us == version.written_at_us).then_some(id)
     }
 
     /// Compares a version with the other versions derived from the same set of writes.
@@ -369,11 +373,11 @@ impl VersionLedger {
         if writes.len() < 2 || self.counterexample.is_some() {
             return;
         }
-        let existing = *self.by_writes.entry((item.clone(), writes.clone())).or_insert(id);
-        if existing != id && !self.check_equal(existing, id) {
+        let existing_id = *self.by_writes.entry((item.clone(), writes.clone())).or_insert(id);
+        if existing_id != id && !self.check_equal(existing_id, id) {
             return;
         }
-        if matches!(self.derivations[id].kind, DerivationKind::Operation(_)) || existing != id {
+        if matches!(self.derivations[id].kind, DerivationKind::Operation(_)) || existing_id != id {
             return;
         }
         if writes.len() <= MAX_FLAT_MERGE_WRITES {

@@ -50,8 +50,8 @@ use crate::plan::{SimulationPlan, Tempo};
 use crate::{SimSettings, Simulation, Violation};
 
 /// Maximum simulated duration of one round; longer simulations run several rounds, each on a new
-/// cluster. A round is long enough for every fault kind to occur several times, and short enough
-/// that values have few enough writes to check.
+/// cluster. A round is long enough for every fault kind to occur several times, and short enough to
+/// keep each item's write history cheap to check.
 pub const ROUND_MS: u64 = 6_000;
 /// Number of clients. Each client reuses the causal contexts that it has received.
 const CLIENT_COUNT: usize = 4;
@@ -62,7 +62,8 @@ const BOOTSTRAP_TIMEOUT_MS: u64 = 60_000;
 const READ_TIMEOUT_MS: u64 = 11_000;
 /// Number of different orders in which the final check merges the remaining siblings.
 const MERGE_ORDER_COUNT: usize = 4;
-/// Maximum number of a value's writes that the final check merges in a single call.
+/// Maximum number of client writes that the end-of-run check passes to the module in one merge
+/// call.
 const MAX_FINAL_MERGE_WRITES: usize = 96;
 /// Actor limit of a causal context. High enough to avoid truncation, which would cause anomalies
 /// that are not the module's fault.
@@ -95,7 +96,8 @@ pub struct ModuleUnderTest {
     pub eager: bool,
     /// Values or operations for clients to write. Never empty.
     pub samples: Vec<Bytes>,
-    /// True if the samples are generic rather than the module's own, so the module may reject them.
+    /// True if the sample values are generic fallbacks that the module did not supply. Rejecting
+    /// such a sample is not a module bug.
     pub may_reject_samples: bool,
 }
 
@@ -161,16 +163,16 @@ pub struct RoundResult {
 const TABLES: [(&str, Option<u32>); 3] =
     [("trial-1", Some(1)), ("trial-3", Some(3)), ("trial", None)];
 
-fn catalog_initializer(under_test: &ModuleUnderTest) -> impl Fn(&mut Catalog) + 'static {
+fn catalog_initializer(module_under_test: &ModuleUnderTest) -> impl Fn(&mut Catalog) + 'static {
     let info = ModuleInfo {
-        digest: under_test.digest,
+        digest: module_under_test.digest,
         size_bytes: 0,
-        kind: under_test.kind,
-        eager: under_test.eager,
+        kind: module_under_test.kind,
+        eager: module_under_test.eager,
         summary: "the module under trial".into(),
         version: "1".into(),
-        // Declare the module lawful. Otherwise nodes would not merge eagerly, which would hide its
-        // bugs.
+        // Mark the module as having passed the merge-law check. Otherwise nodes would not merge
+        // eagerly, which would hide the module's bugs.
         lawfulness: LawCheckResult::NoCounterexample { cases: 0 },
         built_in: false,
     };
@@ -194,7 +196,7 @@ struct Item {
 }
 
 struct SimulationRound<'a> {
-    under_test: &'a ModuleUnderTest,
+    module_under_test: &'a ModuleUnderTest,
     plan: ClusterPlan,
     sim: Simulation,
     rng: SeededRng,
@@ -208,10 +210,10 @@ struct SimulationRound<'a> {
 }
 
 /// Builds the template for requests that the checker sends directly to the module.
-fn request_template(under_test: &ModuleUnderTest) -> RequestTemplate {
+fn request_template(module_under_test: &ModuleUnderTest) -> RequestTemplate {
     RequestTemplate {
         request: ModuleRequest {
-            digest: under_test.digest,
+            digest: module_under_test.digest,
             table: TABLES[0].0.into(),
             key: ItemKey::new(TableId(0), b"-", None),
             siblings: Vec::new(),
@@ -226,18 +228,18 @@ fn request_template(under_test: &ModuleUnderTest) -> RequestTemplate {
 }
 
 /// Runs one simulation round on a new cluster.
-pub fn run_round(under_test: &ModuleUnderTest, plan: ClusterPlan) -> RoundResult {
+pub fn run_round(module_under_test: &ModuleUnderTest, plan: ClusterPlan) -> RoundResult {
     let ledger = VersionLedger::new(
-        under_test.module.clone(),
-        request_template(under_test),
-        under_test.may_reject_samples,
+        module_under_test.module.clone(),
+        request_template(module_under_test),
+        module_under_test.may_reject_samples,
     );
     let ledger = Box::new(ledger);
     let scenario =
-        Scenario { tables: Rc::new(catalog_initializer(under_test)), ledger: Some(ledger) };
+        Scenario { tables: Rc::new(catalog_initializer(module_under_test)), ledger: Some(ledger) };
     let settings: SimSettings = SimulationPlan::new(Tempo::Hectic, plan.nodes).settings;
     let mut round = SimulationRound {
-        under_test,
+        module_under_test,
         plan,
         sim: Simulation::with_scenario(plan.seed, settings, scenario),
         rng: SeededRng::from_seed(plan.seed ^ 0x6d6f_6475_6c65_2121),
@@ -287,7 +289,7 @@ pub fn run_round(under_test: &ModuleUnderTest, plan: ClusterPlan) -> RoundResult
         writes_sent: round.writes_sent,
         writes_acknowledged: round.writes_acknowledged,
         writes_rejected: round.writes_rejected,
-        faults: nemesis.map_or_else(BTreeMap::new, |nemesis| nemesis.counts),
+        faults: nemesis.map_or_else(BTreeMap::new, |nemesis| nemesis.fault_counts),
         trace,
     }
 }
@@ -326,7 +328,8 @@ impl SimulationRound<'_> {
         while self.sim.now_ms < deadline_ms {
             nemesis.step(&mut self.sim);
             self.send_random_request();
-            // The delay is often zero, so that several writes get the same timestamp.
+            // Pick a delay before the next request that is often zero, so that several writes get
+            // the same timestamp.
             let gap_ms = (self.rng.next_u64() % 32).saturating_sub(16);
             self.sim.run(gap_ms);
             self.collect_responses();
@@ -362,13 +365,13 @@ impl SimulationRound<'_> {
         if !self.sim.is_up(node) {
             return;
         }
-        let sample = self.random_index(self.under_test.samples.len());
-        let sample = self.under_test.samples[sample].clone();
+        let sample = self.random_index(self.module_under_test.samples.len());
+        let sample = self.module_under_test.samples[sample].clone();
         let context = match self.random_index(2) {
             0 => Context::new(),
             _ => self.client_contexts[client][item].clone(),
         };
-        let operation = match (self.random_index(8), self.under_test.kind) {
+        let operation = match (self.random_index(8), self.module_under_test.kind) {
             (0 | 1, _) => ItemOperation::Get { raw: false },
             (_, ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditableType) => {
                 ItemOperation::ApplyOperation { operation: sample }
@@ -486,13 +489,15 @@ impl SimulationRound<'_> {
             1 => first,
             _ => match ledger.merge(&item, DerivationKind::Merge, ids.clone(), at_ms) {
                 Ok(full_merge) => full_merge,
-                // The preceding client reads have already hit and reported this merge failure.
+                // Skip the check if the merge fails: the preceding client reads have already
+                // reported that failure.
                 Err(_) => return,
             },
         };
         for iteration in 0..MERGE_ORDER_COUNT {
             let mut order = ids.clone();
-            // Start with reverse dot order, which is untested because nodes merge in dot order.
+            // Try descending order of dots (write identifiers) first: nodes always merge in
+            // ascending order, so the run has not tested this order.
             order.sort_by_key(|id| std::cmp::Reverse(ledger.derivations[*id].sibling.dot));
             let shuffle_len = if iteration == 0 { 0 } else { order.len() };
             for index in (1..shuffle_len).rev() {
@@ -502,18 +507,18 @@ impl SimulationRound<'_> {
             }
             ledger.compare_with_merge(full_merge, DerivationKind::ReorderedMerge, order.clone());
             // Merge pairwise, like a replica that receives the versions one at a time.
-            let mut accumulated = order[0];
+            let mut partial_merge = order[0];
             for (position, next) in order.iter().enumerate().skip(1) {
                 if position + 1 == order.len() {
                     ledger.compare_with_merge(
                         full_merge,
                         DerivationKind::Merge,
-                        vec![accumulated, *next],
+                        vec![partial_merge, *next],
                     );
                 } else if let Ok(merged) =
-                    ledger.merge(&item, DerivationKind::Merge, vec![accumulated, *next], at_ms)
+                    ledger.merge(&item, DerivationKind::Merge, vec![partial_merge, *next], at_ms)
                 {
-                    accumulated = merged;
+                    partial_merge = merged;
                 }
             }
         }
@@ -522,9 +527,10 @@ impl SimulationRound<'_> {
         let includes_all_writes = merge_inputs.len() <= MAX_FINAL_MERGE_WRITES;
         merge_inputs.drain(..merge_inputs.len().saturating_sub(MAX_FINAL_MERGE_WRITES));
         if !includes_all_writes {
-            // For a CRDT, merging the current siblings with earlier states that they subsume must
-            // not change the result. This does not hold for a plain reconciler.
-            if self.under_test.kind == ModuleKind::Reconciler {
+            // Too many writes for one call: merge the current siblings with only the newest writes,
+            // which must not change a CRDT's value. Skip plain reconcilers, which do not guarantee
+            // that.
+            if self.module_under_test.kind == ModuleKind::Reconciler {
                 return;
             }
             merge_inputs.extend(

@@ -128,8 +128,8 @@ pub fn load_module_under_test(
         };
         match kind {
             ModuleKind::Reconciler => sandbox.fold(&loaded_module, &call, &[sibling]).is_ok(),
-            // Operations cannot be validated in isolation, because they may depend on earlier
-            // operations.
+            // Accept every sample operation of a data type: an operation may depend on earlier
+            // ones, so it cannot be validated alone.
             _ => true,
         }
     };

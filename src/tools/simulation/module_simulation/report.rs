@@ -46,7 +46,8 @@ pub struct MergePath {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FailureReport {
     pub headline: String,
-    /// The violated merge law, named as in the law check.
+    /// Name of the violated merge law, for example `idempotent`, as reported by `kinfold reconciler
+    /// check`.
     pub law: Option<&'static str>,
     pub item: String,
     pub steps: Vec<WriteStep>,
@@ -109,11 +110,11 @@ pub fn build_report(
         RoundFailure::Module(counterexample) => counterexample,
     };
     let ledger = &*round_result.ledger;
-    let minimized = minimize_writes(ledger, counterexample, &under_test.samples);
+    let minimized_writes = minimize_writes(ledger, counterexample, &under_test.samples);
     let builder = ReportBuilder {
-        names: name_writes(&minimized.writes),
+        write_names: name_writes(&minimized_writes.writes),
         ledger,
-        minimized: &minimized,
+        minimized_writes: &minimized_writes,
         node_count,
     };
     Some(builder.build_report(counterexample))
@@ -133,14 +134,14 @@ fn name_writes(writes: &[DerivationId]) -> BTreeMap<DerivationId, String> {
 
 struct ReportBuilder<'a> {
     ledger: &'a VersionLedger,
-    minimized: &'a MinimizedWrites,
-    names: BTreeMap<DerivationId, String>,
+    minimized_writes: &'a MinimizedWrites,
+    write_names: BTreeMap<DerivationId, String>,
     node_count: usize,
 }
 
 impl ReportBuilder<'_> {
     fn build_report(&self, counterexample: &Counterexample) -> FailureReport {
-        let count = self.minimized.writes.len();
+        let count = self.minimized_writes.writes.len();
         let writes = if count == 1 { "write" } else { "writes" };
         let (headline, law, paths) = match counterexample {
             Counterexample::Divergence { first, second, .. } => (
@@ -166,9 +167,14 @@ impl ReportBuilder<'_> {
             headline,
             law,
             item: key.escape_ascii().to_string(),
-            steps: self.minimized.writes.iter().map(|write| self.write_step(*write)).collect(),
+            steps: self
+                .minimized_writes
+                .writes
+                .iter()
+                .map(|write| self.write_step(*write))
+                .collect(),
             paths,
-            original_write_count: self.minimized.original_write_count,
+            original_write_count: self.minimized_writes.original_write_count,
         }
     }
 
@@ -177,12 +183,12 @@ impl ReportBuilder<'_> {
         let derivation_of = |id: DerivationId| &self.ledger.derivations[id];
         let expressions = [self.expression(first), self.expression(second)];
         let repeats_a_write = |expression: &String| {
-            self.names.values().any(|name| {
+            self.write_names.values().any(|name| {
                 let words = expression.split(|char: char| !char.is_ascii_alphanumeric());
                 words.filter(|word| word == name).count() > 1
             })
         };
-        let has_operations = self.minimized.writes.iter().any(|write| {
+        let has_operations = self.minimized_writes.writes.iter().any(|write| {
             matches!(self.ledger.derivations[*write].kind, DerivationKind::Operation(_))
         });
         if matches!(derivation_of(first).kind, DerivationKind::ReorderedMerge)
@@ -199,12 +205,12 @@ impl ReportBuilder<'_> {
     }
 
     fn evaluate_sibling(&self, id: DerivationId) -> Result<Option<ModuleSibling>, String> {
-        let MinimizedWrites { omitted_writes, replacement_values, .. } = self.minimized;
+        let MinimizedWrites { omitted_writes, replacement_values, .. } = self.minimized_writes;
         evaluate(self.ledger, id, omitted_writes, replacement_values)
     }
 
-    /// Returns a derivation's deduplicated inputs after shrinking, each with its expression, in the
-    /// order that the module received them.
+    /// Returns the distinct input siblings of a merge in the shrunk counterexample, in the order
+    /// passed to the module. Each comes with its display expression, for example `fold(a, b)`.
     fn inputs(&self, id: DerivationId) -> Vec<(Option<ModuleSibling>, String)> {
         let derivation = &self.ledger.derivations[id];
         let mut inputs: Vec<(Option<ModuleSibling>, String)> = Vec::new();
@@ -223,7 +229,7 @@ impl ReportBuilder<'_> {
 
     /// Formats a derivation as the name of a write or as a nested merge expression.
     fn expression(&self, id: DerivationId) -> String {
-        if let Some(name) = self.names.get(&id) {
+        if let Some(name) = self.write_names.get(&id) {
             return name.clone();
         }
         self.inputs_expression(id)
@@ -279,7 +285,7 @@ impl ReportBuilder<'_> {
 
     fn write_step(&self, write: DerivationId) -> WriteStep {
         let derivation = &self.ledger.derivations[write];
-        let replacement: Option<&Bytes> = self.minimized.replacement_values.get(&write);
+        let replacement: Option<&Bytes> = self.minimized_writes.replacement_values.get(&write);
         let (action, resulting_state) = match &derivation.kind {
             DerivationKind::Operation(operation) => {
                 let body = format_value(replacement.unwrap_or(&operation.body));
@@ -298,7 +304,7 @@ impl ReportBuilder<'_> {
             },
         };
         WriteStep {
-            name: self.names.get(&write).cloned().unwrap_or_default(),
+            name: self.write_names.get(&write).cloned().unwrap_or_default(),
             at_ms: derivation.at_ms,
             node: self.node_name(write),
             action,

@@ -16,7 +16,8 @@ use super::{ClusterPlan, ModuleUnderTest, RoundFailure, RoundResult, run_round};
 const MAX_SHRINK_RUNS: u32 = 24;
 const MAX_SHRINK_EVALUATIONS: u32 = 4_000;
 
-/// Returns the id of the derivation that a counterexample refers to.
+/// Returns the id of the item version whose merge or rendering failed. For a divergence, returns
+/// the first of the two differing versions.
 pub(super) fn failing_derivation(counterexample: &Counterexample) -> DerivationId {
     match counterexample {
         Counterexample::Divergence { first, .. } => *first,

@@ -15,7 +15,8 @@ use super::module::load_module_under_test;
 use super::report::{FailureReport, build_report};
 use super::{ClusterPlan, FaultSet, ModuleUnderTest, RoundFailure, RoundResult, run_round, shrink};
 
-/// Simulated duration of a round in these tests, long enough to expose an unlawful module.
+/// Simulated duration of a round in these tests, long enough to expose a module that violates the
+/// merge laws.
 const ROUND_DURATION_MS: u64 = 1_500;
 /// A merge bug must be detected within this many seeds.
 const MAX_SEEDS: u64 = 6;
@@ -76,8 +77,8 @@ fn find_counterexample(under_test: &ModuleUnderTest) -> (ClusterPlan, RoundResul
         let plan = ClusterPlan::from_seed(seed, 3, ROUND_DURATION_MS);
         let result = run_round(under_test, plan);
         if result.failure.is_some() {
-            let control = run_round(&line_union_reconciler(), plan);
-            assert!(control.failure.is_none(), "seed {seed} fails with a lawful module too");
+            let control_result = run_round(&line_union_reconciler(), plan);
+            assert!(control_result.failure.is_none(), "seed {seed} fails with a lawful module too");
             let (plan, result) = shrink(under_test, plan, result);
             let report = build_report(under_test, &result, plan.nodes).expect("the round failed");
             println!("{}\n{}\n", report.headline, report.lines().join("\n"));
@@ -117,7 +118,8 @@ fn assert_converges(under_test: &ModuleUnderTest, seeds: std::ops::Range<u64>, d
     }
 }
 
-/// Returns a lawful reconciler that merges values into the union of their lines.
+/// Returns a correct (commutative, associative and idempotent) merge module that computes the union
+/// of the values' lines.
 fn line_union_reconciler() -> ModuleUnderTest {
     native_module(
         ModuleKind::Reconciler,
@@ -175,8 +177,8 @@ fn last_write_wins_without_tie_break_diverges() {
 #[test]
 fn merge_that_ignores_tombstones_diverges() {
     let ignores_tombstones = reconciler_from_fn(|siblings| {
-        let alive = siblings.iter().filter(|s| s.version.value.is_some());
-        let newest = alive.max_by_key(|s| (s.version.written_at_us, s.dot));
+        let live_siblings = siblings.iter().filter(|s| s.version.value.is_some());
+        let newest = live_siblings.max_by_key(|s| (s.version.written_at_us, s.dot));
         newest.and_then(|s| s.version.value.as_ref().map(|value| value.to_vec()))
     });
     assert_diverges(&ignores_tombstones, &["regroupable", "idempotent"], 3);

@@ -24,8 +24,8 @@ fn start_cluster(seed: u64, nodes: usize, loss: u64) -> Simulation {
     start_cluster_with(seed, nodes, loss, true)
 }
 
-/// Starts a cluster and waits for it to form. With `mixes_releases`, some nodes use the protocol of
-/// release 0.1.
+/// Starts a cluster and waits for it to form. With `mixed_versions`, some nodes use the wire
+/// protocol of release 0.1.
 fn start_cluster_with(
     seed: u64,
     nodes: usize,
@@ -59,11 +59,11 @@ fn module_info(text: &str) -> ModuleInfo {
     }
 }
 
-fn upload(name: &str, text: &str) -> CatalogChange {
+fn upload_module_change(name: &str, text: &str) -> CatalogChange {
     CatalogChange::SetReconciler { name: name.into(), module: module_info(text) }
 }
 
-fn set_table(name: &str, reconciler: Option<&str>) -> CatalogChange {
+fn set_table_change(name: &str, reconciler: Option<&str>) -> CatalogChange {
     CatalogChange::SetTable {
         name: name.into(),
         definition: TableDefinition {
@@ -74,7 +74,7 @@ fn set_table(name: &str, reconciler: Option<&str>) -> CatalogChange {
     }
 }
 
-fn roll_back(name: &str, text: Option<&str>) -> CatalogChange {
+fn rollback_change(name: &str, text: Option<&str>) -> CatalogChange {
     CatalogChange::RollBack {
         name: name.into(),
         digest: text.map(|text| Digest::of(text.as_bytes())),
@@ -111,29 +111,33 @@ fn stored_catalog(sim: &Simulation, node: usize) -> Catalog {
 
 /// Returns true if a catalog records the change. A module version stays in the history even after a
 /// later change replaces it.
-fn contains_change(catalog: &Catalog, change: &CatalogChange, applied: &ChangeOutcome) -> bool {
+fn contains_change(
+    catalog: &Catalog,
+    change: &CatalogChange,
+    change_outcome: &ChangeOutcome,
+) -> bool {
     match change {
         CatalogChange::SetTable { name, definition, .. } => catalog.table(name) == Some(definition),
         CatalogChange::SetReconciler { name, .. } | CatalogChange::RollBack { name, .. } => {
             let mut history = catalog.history(name);
-            history.any(|entry| Some(entry.digest) == applied.current_digest)
+            history.any(|entry| Some(entry.digest) == change_outcome.current_digest)
         }
         other => panic!("unexpected change: {other:?}"),
     }
 }
 
-/// Returns the number of disks that store a change or the number that store its module, whichever
-/// is smaller. These need not be the same nodes: after losing any minority, one copy of each
-/// remains, and nodes fetch whichever they are missing.
+/// Returns the number of disks that store a catalog change, or the number that store the change's
+/// module if that is smaller. The two sets of disks may differ, because nodes fetch whichever part
+/// they lack.
 fn durable_replica_count(
     sim: &Simulation,
     change: &CatalogChange,
-    applied: &ChangeOutcome,
+    change_outcome: &ChangeOutcome,
 ) -> usize {
     let count = |holds: &dyn Fn(usize) -> bool| (0..sim.len()).filter(|n| holds(*n)).count();
     let catalog_replicas =
-        count(&|node| contains_change(&stored_catalog(sim, node), change, applied));
-    match applied.current_digest {
+        count(&|node| contains_change(&stored_catalog(sim, node), change, change_outcome));
+    match change_outcome.current_digest {
         None => catalog_replicas,
         Some(digest) => {
             let module_replicas =
@@ -144,10 +148,10 @@ fn durable_replica_count(
 }
 
 /// Partitions the given nodes from the rest of the cluster.
-fn isolate_nodes(sim: &mut Simulation, isolated: &[usize]) {
+fn isolate_nodes(sim: &mut Simulation, isolated_nodes: &[usize]) {
     for from in 0..sim.len() {
         for to in 0..sim.len() {
-            if isolated.contains(&from) != isolated.contains(&to) {
+            if isolated_nodes.contains(&from) != isolated_nodes.contains(&to) {
                 sim.cut_link(from, to);
             }
         }
@@ -161,7 +165,7 @@ fn run_random_catalog_changes(seed: u64) -> Option<String> {
     let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
     let mut sim = start_cluster(seed, nodes, 5);
     let majority = nodes / 2 + 1;
-    let mut acknowledged = 0;
+    let mut acknowledged_count = 0;
     for round in 0..24u64 {
         let random_index = |rng: &mut SeededRng, bound: u64| (rng.next_u64() % bound) as usize;
         match random_index(&mut rng, 6) {
@@ -182,13 +186,13 @@ fn run_random_catalog_changes(seed: u64) -> Option<String> {
         let node = random_index(&mut rng, nodes as u64);
         let name = format!("m{}", random_index(&mut rng, 3));
         let change = match random_index(&mut rng, 4) {
-            0 => set_table(&format!("t{round}"), None),
-            1 => roll_back(&name, None),
-            _ => upload(&name, &format!("{name} {round}")),
+            0 => set_table_change(&format!("t{round}"), None),
+            1 => rollback_change(&name, None),
+            _ => upload_module_change(&name, &format!("{name} {round}")),
         };
-        if let Some(Ok(applied)) = try_publish(&mut sim, node, &change) {
-            acknowledged += 1;
-            let replicas = durable_replica_count(&sim, &change, &applied);
+        if let Some(Ok(change_outcome)) = try_publish(&mut sim, node, &change) {
+            acknowledged_count += 1;
+            let replicas = durable_replica_count(&sim, &change, &change_outcome);
             if replicas < majority {
                 return Some(format!("{change:?} is stored on only {replicas} of {nodes}"));
             }
@@ -211,7 +215,7 @@ fn run_random_catalog_changes(seed: u64) -> Option<String> {
             }
         }
     }
-    assert!(acknowledged > 0, "seed {seed} acknowledged no change");
+    assert!(acknowledged_count > 0, "seed {seed} acknowledged no change");
     sim.heal();
     let catalogs_converged = |sim: &Simulation| {
         let catalogs: BTreeSet<u64> = (0..nodes)
@@ -252,7 +256,7 @@ fn planted_publish_bugs_are_detected() {
 #[test]
 fn upload_survives_loss_of_coordinator() {
     let mut sim = start_cluster(1, 3, 0);
-    let change = upload("mine", "one");
+    let change = upload_module_change("mine", "one");
     publish_ok(&mut sim, 0, &change);
     // Crash the coordinator immediately after it acknowledges the upload.
     sim.crash(0);
@@ -275,17 +279,17 @@ fn upload_survives_loss_of_coordinator() {
 #[test]
 fn minority_partition_rejects_catalog_changes() {
     let mut sim = start_cluster(2, 5, 0);
-    publish_ok(&mut sim, 0, &upload("mine", "one"));
-    publish_ok(&mut sim, 0, &upload("mine", "two"));
+    publish_ok(&mut sim, 0, &upload_module_change("mine", "one"));
+    publish_ok(&mut sim, 0, &upload_module_change("mine", "two"));
     assert!(sim.run_until(WAIT_TIMEOUT_MS, |sim| {
         (0..5).all(|node| sim.nodes[node].disk.stored_modules.len() == 2)
     }));
     isolate_nodes(&mut sim, &[0, 1]);
     let before = sim.machine(0).expect("the node is up").catalog().clone();
     for change in [
-        upload("mine", "three"),
-        roll_back("mine", None),
-        set_table("t", Some("mine")),
+        upload_module_change("mine", "three"),
+        rollback_change("mine", None),
+        set_table_change("t", Some("mine")),
         CatalogChange::DeleteReconciler { name: "mine".into() },
     ] {
         let quorum_error = PublishError::QuorumUnmet { needed: 3, got: 2, may_be_applied: false };
@@ -294,9 +298,9 @@ fn minority_partition_rejects_catalog_changes() {
         assert_eq!(*sim.machine(1).expect("the node is up").catalog(), before);
     }
     // The majority still accepts changes, and all nodes converge after the partition heals.
-    publish_ok(&mut sim, 2, &upload("mine", "four"));
+    publish_ok(&mut sim, 2, &upload_module_change("mine", "four"));
     sim.restore_links();
-    publish_ok(&mut sim, 0, &roll_back("mine", Some("one")));
+    publish_ok(&mut sim, 0, &rollback_change("mine", Some("one")));
     let current = |sim: &Simulation, node: usize| {
         let machine = sim.machine(node).expect("the node is up");
         machine.catalog().reconciler("mine").map(|entry| entry.current)
@@ -310,7 +314,7 @@ fn minority_partition_rejects_catalog_changes() {
 #[test]
 fn losing_majority_between_phases_gives_indeterminate_result() {
     let mut sim = start_cluster(3, 3, 0);
-    let change = upload("mine", "one");
+    let change = upload_module_change("mine", "one");
     let request = sim.publish(0, change, PUBLISH_TIMEOUT_MS);
     while sim.machine(0).expect("the node is up").catalog().reconciler("mine").is_none() {
         assert!(sim.now_ms < WAIT_TIMEOUT_MS, "the first round did not reach a majority");
@@ -339,9 +343,9 @@ fn losing_majority_between_phases_gives_indeterminate_result() {
 #[test]
 fn publish_works_on_single_node_and_during_joins() {
     let mut sim = start_cluster(4, 1, 0);
-    publish_ok(&mut sim, 0, &upload("mine", "one"));
+    publish_ok(&mut sim, 0, &upload_module_change("mine", "one"));
     let new_nodes = [sim.join_node(), sim.join_node()];
-    publish_ok(&mut sim, 0, &upload("mine", "two"));
+    publish_ok(&mut sim, 0, &upload_module_change("mine", "two"));
     assert!(sim.run_until(WAIT_TIMEOUT_MS, Simulation::is_stable));
     // The new nodes fetch the modules, even though some of their peers do not have them yet.
     for node in new_nodes {
@@ -351,44 +355,44 @@ fn publish_works_on_single_node_and_during_joins() {
             })
         );
     }
-    let change = set_table("t", Some("mine"));
-    let applied = match try_publish(&mut sim, new_nodes[1], &change) {
-        Some(Ok(applied)) => applied,
+    let change = set_table_change("t", Some("mine"));
+    let change_outcome = match try_publish(&mut sim, new_nodes[1], &change) {
+        Some(Ok(change_outcome)) => change_outcome,
         other => panic!("publish returned {other:?}"),
     };
-    assert!(durable_replica_count(&sim, &change, &applied) >= 2);
+    assert!(durable_replica_count(&sim, &change, &change_outcome) >= 2);
 }
 
 #[test]
 fn invalid_catalog_change_is_rejected_immediately() {
     let mut sim = start_cluster(5, 3, 0);
-    let missing = PublishError::Change(CatalogChangeError::NoSuchReconciler);
+    let not_found_error = PublishError::Change(CatalogChangeError::NoSuchReconciler);
     let sent_at_ms = sim.now_ms;
-    let rejected = try_publish(&mut sim, 0, &roll_back("missing", None));
-    assert_eq!(rejected, Some(Err(missing)));
+    let publish_result = try_publish(&mut sim, 0, &rollback_change("missing", None));
+    assert_eq!(publish_result, Some(Err(not_found_error)));
     assert!(sim.now_ms < sent_at_ms + 100);
-    publish_ok(&mut sim, 0, &upload("mine", "one"));
-    publish_ok(&mut sim, 0, &set_table("t", Some("mine")));
+    publish_ok(&mut sim, 0, &upload_module_change("mine", "one"));
+    publish_ok(&mut sim, 0, &set_table_change("t", Some("mine")));
     let delete = CatalogChange::DeleteReconciler { name: "mine".into() };
-    let rejected = try_publish(&mut sim, 0, &delete);
+    let publish_result = try_publish(&mut sim, 0, &delete);
     let Some(Err(PublishError::Change(CatalogChangeError::ReconcilerInUse { tables, .. }))) =
-        rejected
+        publish_result
     else {
-        panic!("{rejected:?}");
+        panic!("{publish_result:?}");
     };
     assert_eq!(tables, ["t".into()]);
-    let repeated_upload = try_publish(&mut sim, 0, &upload("mine", "one"));
-    let Some(Ok(applied)) = repeated_upload else {
+    let repeated_upload = try_publish(&mut sim, 0, &upload_module_change("mine", "one"));
+    let Some(Ok(change_outcome)) = repeated_upload else {
         panic!("{repeated_upload:?}");
     };
-    assert!(!applied.changed && !applied.created);
+    assert!(!change_outcome.was_changed && !change_outcome.was_created);
 }
 
 #[test]
 fn unused_modules_are_evicted_and_can_be_reuploaded() {
     let mut sim = start_cluster(6, 3, 0);
-    publish_ok(&mut sim, 0, &upload("mine", "one"));
-    publish_ok(&mut sim, 0, &upload("mine", "two"));
+    publish_ok(&mut sim, 0, &upload_module_change("mine", "one"));
+    publish_ok(&mut sim, 0, &upload_module_change("mine", "two"));
     let delete = CatalogChange::DeleteReconciler { name: "mine".into() };
     publish_ok(&mut sim, 0, &delete);
     let has_module = |sim: &Simulation, node: usize| {
@@ -399,6 +403,6 @@ fn unused_modules_are_evicted_and_can_be_reuploaded() {
     assert!(has_module(&sim, 0), "the module was evicted too early");
     let is_evicted = |sim: &Simulation| (0..3).all(|node| !has_module(sim, node));
     assert!(sim.run_until(MODULE_IDLE_TIMEOUT_MS, is_evicted));
-    publish_ok(&mut sim, 1, &upload("mine", "one"));
+    publish_ok(&mut sim, 1, &upload_module_change("mine", "one"));
     assert!(sim.run_until(WAIT_TIMEOUT_MS, |sim| { (0..3).all(|node| has_module(sim, node)) }));
 }

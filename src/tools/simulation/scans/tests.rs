@@ -10,9 +10,9 @@ use kinfold_protocol::scan::KeyRange;
 use super::TABLE;
 use crate::{SimSettings, Simulation};
 
-/// Returns true if a quorum scan includes a write that only one of the two queried primaries has.
-/// That primary missed the deletion of other items, so the two replicas' pages end at different
-/// keys and the write lies beyond the shorter one.
+/// Returns true if a quorum scan includes a write that only one of the two queried replicas has.
+/// That replica missed the deletion of other items, so its page fills up with deleted items and
+/// ends before the written key (a short read).
 pub fn scan_includes_write_on_single_primary() -> bool {
     const KEY_COUNT: usize = 10;
     let settings =
@@ -79,8 +79,8 @@ pub fn scan_includes_write_on_single_primary() -> bool {
         timeout_ms: 1_000,
     };
     let id = sim.request_page(2, operation);
-    sim.run_until(2_000, |sim| sim.pages.contains_key(&id));
-    let page = sim.pages.remove(&id).expect("a response").expect("a page");
+    sim.run_until(2_000, |sim| sim.scan_responses.contains_key(&id));
+    let page = sim.scan_responses.remove(&id).expect("a response").expect("a page");
     let item = ItemKey::new(table, updated_key.as_bytes(), None);
     page.items.iter().any(|entry| match &entry.response {
         Response::Siblings { set, .. } if entry.key == item => {

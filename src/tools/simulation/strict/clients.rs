@@ -40,7 +40,7 @@ const LINEARIZABILITY_INVARIANT: u8 = 11;
 /// A request that a client retries until it gets a response.
 struct PendingRequest {
     /// Index of the target item, or of a transaction's first item.
-    item: usize,
+    item_index: usize,
     kind: RequestKind,
     attempt: RequestAttempt,
     started_at: u64,
@@ -72,7 +72,7 @@ pub struct StrictClients {
     pub completed_requests: u64,
 }
 
-fn put(value: String, condition: Condition) -> RequestKind {
+fn put_request(value: String, condition: Condition) -> RequestKind {
     RequestKind::Put {
         value: Bytes::from(value),
         content_type: "text/plain".into(),
@@ -93,7 +93,7 @@ fn balance(account: Option<&Item>) -> i64 {
     })
 }
 
-fn transaction(
+fn transaction_request(
     item_locations: &[StrictItemLocation],
     parts: impl Iterator<Item = (usize, RequestKind)>,
 ) -> RequestKind {
@@ -106,7 +106,10 @@ fn transaction(
 }
 
 fn read_all_accounts(item_locations: &[StrictItemLocation]) -> RequestKind {
-    transaction(item_locations, (0..ACCOUNT_COUNT).map(|account| (account, RequestKind::Get)))
+    transaction_request(
+        item_locations,
+        (0..ACCOUNT_COUNT).map(|account| (account, RequestKind::Get)),
+    )
 }
 
 impl StrictClients {
@@ -175,9 +178,9 @@ impl StrictClients {
             let parts = [(from, -amount), (to, amount)].map(|(account, delta)| {
                 let item = accounts[account].as_ref();
                 let condition = if_version_matches(item.map(|item| item.version));
-                (account, put((balance(item) + delta).to_string(), condition))
+                (account, put_request((balance(item) + delta).to_string(), condition))
             });
-            return (REGISTER_COUNT + from, transaction(item_locations, parts.into_iter()));
+            return (REGISTER_COUNT + from, transaction_request(item_locations, parts.into_iter()));
         }
         let item = self.random_index(REGISTER_COUNT);
         let condition = match self.random_index(6) {
@@ -190,7 +193,7 @@ impl StrictClients {
             0..4 => RequestKind::Get,
             4 => RequestKind::GetStale,
             5 => RequestKind::Delete { condition },
-            _ => put(format!("{client}/{}", self.logical_time), condition),
+            _ => put_request(format!("{client}/{}", self.logical_time), condition),
         };
         (item, kind)
     }
@@ -199,13 +202,13 @@ impl StrictClients {
         &mut self,
         sim: &mut Simulation,
         client: usize,
-        item: usize,
+        item_index: usize,
         kind: RequestKind,
     ) {
         self.logical_time += 1;
         let unique_id = u128::from(self.logical_time) << 64 | u128::from(self.rng.next_u64());
         let mut pending = PendingRequest {
-            item,
+            item_index,
             kind,
             attempt: RequestAttempt {
                 request_id: StrictRequestId(unique_id.to_be_bytes()),
@@ -228,10 +231,11 @@ impl StrictClients {
             return;
         };
         if pending.attempt.is_first {
-            // Use the node's cluster time, which real clients learn from responses.
+            // Timestamp the first attempt with the node's cluster time, which real clients learn
+            // from responses.
             pending.attempt.sent_us = machine.cluster_time_us(sim.now(node));
         }
-        let (partition, key) = sim.strict_items[pending.item].clone();
+        let (partition, key) = sim.strict_items[pending.item_index].clone();
         let item = StrictItemRequest {
             partition,
             key,
@@ -315,7 +319,7 @@ impl StrictClients {
         };
         self.logical_time += 1;
         self.completed_requests += u64::from(outcome.is_some());
-        self.clients[client].last_seen_versions[pending.item] = match &outcome {
+        self.clients[client].last_seen_versions[pending.item_index] = match &outcome {
             Some(
                 RegisterResponse::Item(Some((version, _)))
                 | RegisterResponse::Write(WriteOutcome::Done { version }),
@@ -324,7 +328,7 @@ impl StrictClients {
             _ => None,
         };
         let is_stale = pending.kind == RequestKind::GetStale;
-        self.histories[pending.item].push(Operation {
+        self.histories[pending.item_index].push(Operation {
             client: format!("client {client}"),
             invoked_at: if is_stale { 0 } else { pending.started_at },
             request: kind,
@@ -375,7 +379,11 @@ impl StrictClients {
         for item in 0..REGISTER_COUNT {
             self.retry_until_success(sim, item, &RequestKind::Get)?;
             if include_writes {
-                self.retry_until_success(sim, item, &put("last".to_owned(), Condition::None))?;
+                self.retry_until_success(
+                    sim,
+                    item,
+                    &put_request("last".to_owned(), Condition::None),
+                )?;
             }
         }
         self.retry_until_success(sim, REGISTER_COUNT, &read_all_accounts(&sim.strict_items))
@@ -384,8 +392,9 @@ impl StrictClients {
     /// Checks availability, linearizability, account balances and replica equality in a healed
     /// cluster.
     ///
-    /// Set `expect_linearizable` if no disk has silently lost data, and `clocks_are_accurate` if
-    /// most clocks were correct, so that no write is rejected as too old.
+    /// Set `expect_linearizable` if no disk has silently lost data. Set `clocks_are_accurate` if
+    /// most clocks were correct; only then must the cluster accept writes, because skewed clocks
+    /// can make a request look expired.
     pub fn check(
         &mut self,
         sim: &mut Simulation,

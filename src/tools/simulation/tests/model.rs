@@ -137,9 +137,11 @@ pub enum CrashKind {
 pub enum ModelBug {
     /// The unmodified protocol.
     NoBug,
-    /// A node that has no row for an item always creates dots in the same epoch.
+    /// Planted bug: a node that has no row for an item always uses the same writer epoch, and so
+    /// can reuse a write's dot (epoch and counter).
     ReusedEpoch,
-    /// A wiped node reuses the dot epochs that it used before the wipe.
+    /// Planted bug: a wiped node reuses its old writer epochs, so new writes get the dots of old
+    /// ones.
     WipedNodeReusesEpoch,
     /// A store restored from a backup keeps its old incarnation.
     RestoreKeepsIncarnation,
@@ -151,10 +153,11 @@ pub enum ModelBug {
     SyncDropsUnseen,
     /// A hint is deleted when it is sent instead of when it is acknowledged.
     HintDroppedBeforeAck,
-    /// An acknowledgement deletes the target's hint even if newer writes have renewed it.
+    /// Planted bug: a handoff acknowledgement deletes the target's hint even if the item was
+    /// written again after the handoff was sent.
     HintDroppedByTarget,
-    /// A coordinator adds a late hint without storing the write again, although it may have handed
-    /// off and deleted the row.
+    /// Planted bug: a coordinator stores a hint for a slow replica without storing the write with
+    /// it, although the local row may already have been handed off and deleted.
     HintWithoutWrite,
     /// A tombstone is collected without a vote.
     GcWithoutVote,
@@ -203,7 +206,9 @@ impl stateright::Model for ReplicationModel {
 
     fn properties(&self) -> Vec<Property<Self>> {
         let mut properties = vec![
-            Property::always(UNIQUE_DOTS, |_, state: &ModelState| !state.ghost.has_duplicate_dot),
+            Property::always(UNIQUE_DOTS, |_, state: &ModelState| {
+                !state.ghost_history.has_duplicate_dot
+            }),
             Property::always(NO_LOST_WRITES, |_, state: &ModelState| {
                 state.invariants().no_lost_writes
             }),
@@ -216,7 +221,7 @@ impl stateright::Model for ReplicationModel {
             }),
             Property::always(HINTS_COVER_PRIMARIES, |_, state: &ModelState| {
                 state.crashed
-                    || (0..state.ghost.writes.len())
+                    || (0..state.ghost_history.writes.len())
                         .all(|write| state.will_reach_all_primaries(write))
             }),
         ];
@@ -253,17 +258,20 @@ impl ModelState {
 
     fn evaluate_invariants(&self) -> InvariantResults {
         let merged_state = self.merged_state(0..NODES);
-        let writes = &self.ghost.writes;
+        let writes = &self.ghost_history.writes;
         let indices = 0..writes.len();
         let is_live: Vec<bool> = writes
             .iter()
             .map(|write| merged_state.siblings().any(|(dot, _)| dot == write.dot))
             .collect();
-        let lost = |index: usize| writes[index].acked && !self.ghost.is_preserved(index, &is_live);
-        let is_resurrected = |index: usize| is_live[index] && self.ghost.is_superseded(index);
+        let is_lost =
+            |index: usize| writes[index].acked && !self.ghost_history.is_preserved(index, &is_live);
+        let is_resurrected =
+            |index: usize| is_live[index] && self.ghost_history.is_superseded(index);
         let agrees_with_peers = |node: &ModelNode| {
             let mut others = self.nodes.iter();
-            // Expiry is not tracked as a write, so nodes with the same writes can differ after one.
+            // Skip the comparison once any write has expired: expiry is not tracked as a write, so
+            // nodes that received the same writes may then differ.
             let has_expired = writes.iter().any(|write| write.expired);
             has_expired
                 || others.all(|other| {
@@ -271,13 +279,13 @@ impl ModelState {
                         || node.replica_state.hash == other.replica_state.hash
                 })
         };
-        let exact = |observed: WriteMask, context: &Context| {
+        let is_context_exact = |observed: WriteMask, context: &Context| {
             indices
                 .clone()
                 .all(|index| observed.contains(index) == context.covers(writes[index].dot))
         };
         InvariantResults {
-            no_lost_writes: !indices.clone().any(lost),
+            no_lost_writes: !indices.clone().any(is_lost),
             no_resurrection: !indices.clone().any(is_resurrected),
             converges: merged_state == self.merged_state((0..NODES).rev())
                 && self.nodes.iter().all(agrees_with_peers),
@@ -286,9 +294,11 @@ impl ModelState {
                 .iter()
                 .map(|node| (node.observed_writes, node.set().context()))
                 .chain(
-                    self.sessions.iter().map(|session| (session.observed_writes, &session.token)),
+                    self.sessions
+                        .iter()
+                        .map(|session| (session.observed_writes, &session.causal_context)),
                 )
-                .all(|(observed, context)| exact(observed, context)),
+                .all(|(observed, context)| is_context_exact(observed, context)),
         }
     }
 
@@ -309,7 +319,7 @@ impl ModelState {
     /// Returns true if every primary has the write, or will get it from a hint or from replication
     /// in progress.
     fn will_reach_all_primaries(&self, write: usize) -> bool {
-        let gc_happened = self.ghost.writes.iter().any(|write| write.garbage_collected);
+        let gc_happened = self.ghost_history.writes.iter().any(|write| write.garbage_collected);
         let in_flight = self.puts.iter().any(|put| put.covered_writes.contains(write));
         let is_covered = |primary: usize| {
             let has_hint = |node: &ModelNode| {

@@ -110,7 +110,8 @@ fn detects_operations_without_deduplication() {
     assert_detected(PlantedBug::OperationIdsOmitted, plan, 8);
 }
 
-/// The remaining strict table bugs are covered by the Raft group simulator.
+/// Checks that the full-node simulation detects five planted Raft bugs. The Raft group simulator
+/// covers the other strict table bugs.
 #[test]
 #[ignore = "full tier"]
 fn detects_raft_group_bugs() {
@@ -182,7 +183,7 @@ fn detects_scan_cursor_skipping_items() {
     assert_detected(PlantedBug::CursorSkips, plan, 8);
 }
 
-/// With few items in each partition, some partitions hold only tombstones.
+/// Uses 16 partitions so that some hold only tombstones, at which a buggy scan stops early.
 #[test]
 #[ignore = "full tier"]
 fn detects_scan_stopping_at_tombstones() {

@@ -106,7 +106,7 @@ fn populate(sim: &mut Simulation, items: usize) -> BTreeMap<usize, String> {
     expected
 }
 
-/// Returns a version that no client wrote, for inserting directly into a store.
+/// Returns a sibling set with a value that no client wrote, for inserting directly into a store.
 fn injected_version(counter: u64) -> SiblingSet {
     let dot = Dot { actor: Actor { node: NodeId(77), epoch: Epoch(7) }, counter };
     let version = Version {
@@ -120,10 +120,16 @@ fn injected_version(counter: u64) -> SiblingSet {
 }
 
 /// Inserts or deletes a row directly in a node's store, bypassing hints and Merkle trees.
-fn tamper(sim: &mut Simulation, node: usize, table: &str, item_key: &[u8], present: bool) {
+fn tamper_with_row(
+    sim: &mut Simulation,
+    node: usize,
+    table: &str,
+    item_key: &[u8],
+    should_insert: bool,
+) {
     let (partition, item) = sim.locate_item(table, item_key).expect("a table and a ring");
     let before = sim.stored_state(node, table, item_key);
-    let request = if present {
+    let request = if should_insert {
         StoreRequest::Update {
             partition,
             key: item,
@@ -143,20 +149,20 @@ fn anti_entropy_alone_converges_replicas() {
     wait_for_convergence(&mut sim);
     // Each node loses some rows and gains others. There are no reads, so read repair cannot help.
     for index in 0..12 {
-        tamper(&mut sim, index % 3, RAW_TABLE, &key(index), false);
+        tamper_with_row(&mut sim, index % 3, RAW_TABLE, &key(index), false);
     }
     for index in 100..106 {
-        tamper(&mut sim, index % 3, RAW_TABLE, &key(index), true);
+        tamper_with_row(&mut sim, index % 3, RAW_TABLE, &key(index), true);
     }
     // Nodes rescan their rows within ten anti-entropy intervals.
     sim.run(15_000);
     wait_for_convergence(&mut sim);
     assert_placement(&sim, &expected);
-    let injected = (100..106).map(|index| (index, "strange".to_owned()));
-    assert_placement(&sim, &injected.collect());
-    let corrected: u64 =
+    let injected_values = (100..106).map(|index| (index, "strange".to_owned()));
+    assert_placement(&sim, &injected_values.collect());
+    let corrected_tree_count: u64 =
         (0..3).map(|node| sim.machine(node).expect("up").counters().trees_corrected).sum();
-    assert!(corrected > 0, "the rescan should have corrected a Merkle tree");
+    assert!(corrected_tree_count > 0, "the rescan should have corrected a Merkle tree");
 }
 
 #[test]
@@ -188,14 +194,15 @@ fn reading_corrupt_row_triggers_prompt_repair() {
     sim.run(3_000);
     assert_placement(&sim, &expected);
     for node in 0..3 {
-        // A monitoring alert depends on this counter.
+        // Check that `trees_corrected` counts the repair, because a monitoring alert depends on
+        // that counter.
         let counters = sim.machine(node).expect("up").counters();
         assert!(counters.trees_corrected > 0, "{node} had a damaged row");
     }
 }
 
-/// The node's repair requests for a corrupt row are lost, and it leaves the cluster before it would
-/// retry them.
+/// A node's requests to repair a corrupt row are lost, and the node leaves the cluster before
+/// retrying. The node must not write any rows after leaving.
 #[test]
 fn decommissioned_node_stops_fetching_rows() {
     let mut sim = start_cluster(3, 4, REPAIR_WITHOUT_GC);
@@ -225,7 +232,8 @@ fn anti_entropy_age_also_resets_on_responder() {
         [0, 1, 2].map(age)
     };
     assert!(ages(&sim).iter().all(|age| *age < 10), "{:?}", ages(&sim));
-    // Failed anti-entropy attempts of an isolated node must not reset the age.
+    // Failed attempts by an isolated node must not reset its metric for the time since the last
+    // anti-entropy run.
     sim.crash(1);
     sim.crash(2);
     sim.run(30_000);
@@ -299,8 +307,8 @@ fn membership_churn_scenario(repair_settings: RepairSettings) {
     }
     sim.fail_permanently(1);
     sim.run(700);
-    let alive = [0, 3, new_node];
-    for node in alive {
+    let live_nodes = [0, 3, new_node];
+    for node in live_nodes {
         put(&mut sim, node, &key(index), &format!("value{index}"));
         expected.insert(index, format!("value{index}"));
         index += 1;
@@ -319,7 +327,7 @@ fn misplaced_rows_scenario() {
         let primaries = sim.preference_list(RAW_TABLE, &key(index))[..3].to_vec();
         let other = (0..5).find(|&node| !primaries.contains(&sim.node_id(node)));
         let other = other.expect("five nodes, three owners");
-        tamper(&mut sim, other, RAW_TABLE, &key(index), true);
+        tamper_with_row(&mut sim, other, RAW_TABLE, &key(index), true);
         expected.insert(index, "strange".to_owned());
     }
     // Restart the nodes, because the startup scan finds misplaced rows.
@@ -391,8 +399,8 @@ fn rollback_past_gc_scenario() {
     let primary = primary.expect("an owner");
     let image = sim.nodes[primary].disk.store.snapshot();
     delete(&mut sim, 0, &item_key, context);
-    let purged = sim.run_until(WAIT_TIMEOUT_MS, |sim| replica_count(sim, &item_key) == 0);
-    assert!(purged, "the tombstone was not collected");
+    let is_purged = sim.run_until(WAIT_TIMEOUT_MS, |sim| replica_count(sim, &item_key) == 0);
+    assert!(is_purged, "the tombstone was not collected");
     sim.crash(primary);
     sim.nodes[primary].disk.store.restore(image);
     sim.start(primary);
@@ -449,8 +457,8 @@ fn tombstone_gc_waits_for_offline_member() {
             "tombstone collected while a primary was down"
         );
         sim.start(offline_node);
-        let purged = sim.run_until(WAIT_TIMEOUT_MS, |sim| replica_count(sim, &item_key) == 0);
-        assert!(purged, "{} nodes still have the row", replica_count(&sim, &item_key));
+        let is_purged = sim.run_until(WAIT_TIMEOUT_MS, |sim| replica_count(sim, &item_key) == 0);
+        assert!(is_purged, "{} nodes still have the row", replica_count(&sim, &item_key));
         sim.run(10_000);
         assert_eq!(replica_count(&sim, &item_key), 0, "the deleted item reappeared");
     }

@@ -27,7 +27,8 @@ struct TranscriptRunner {
     tokens: BTreeMap<String, Context>,
     /// Saved read results, keyed by the name that the script gave them.
     saved_reads: BTreeMap<String, SiblingSet>,
-    /// Each node's epochs, in order of first appearance.
+    /// Each node's writer epochs in order of first appearance, used to print the random epochs as
+    /// letters.
     epochs: BTreeMap<NodeId, Vec<u64>>,
 }
 

@@ -6,7 +6,7 @@ use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 
 impl Endpoint {
     /// Lists and creates access keys. The handler does its own authorization, because the request
-    /// for the first key has no access key.
+    /// that creates the first access key is signed with the cluster secret instead.
     pub const ACCESS_KEYS: Self = Endpoint {
         methods: "GET, HEAD, POST",
         category: EndpointCategory::Cluster,

@@ -57,7 +57,7 @@ impl EntryFields<'_> {
             }
             EntryKind::Operation => {
                 let operation = self.operation(table)?;
-                options()?.operate(table, key, operation)?
+                options()?.apply_operation(table, key, operation)?
             }
         };
         Ok(NodeRequest::Strict(item(kind, attempt), precondition))

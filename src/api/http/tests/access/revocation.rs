@@ -9,7 +9,7 @@ use kinfold_cluster::catalog::CatalogChange;
 use kinfold_node::Node;
 use serde_json::Value;
 
-use super::{ACCESS_KEYS_PATH, guard_with_mode};
+use super::{ACCESS_KEYS_PATH, access_control_with_mode};
 use crate::access::AccessControl;
 use crate::tests::limits::{read_until, send_raw};
 use crate::tests::test_cluster::TestCluster;
@@ -18,9 +18,11 @@ use crate::tests::{serve_cluster, serve_with_access_control};
 #[tokio::test]
 async fn partitioned_node_stops_accepting_access_keys() {
     let stale_after = Duration::from_secs(60);
-    let guard =
-        AccessControl { stale_after: Some(stale_after), ..guard_with_mode(AuthMode::Enforce) };
-    let server = serve_cluster(TestCluster::with_nodes(&["a", "b"]).await, guard).await;
+    let access_control = AccessControl {
+        stale_after: Some(stale_after),
+        ..access_control_with_mode(AuthMode::Enforce)
+    };
+    let server = serve_cluster(TestCluster::with_nodes(&["a", "b"]).await, access_control).await;
     let key = server.create_key(1, &["read:raw"]).await;
     let get = || server.send_with_key(Method::GET, "/v1/tables/raw/items/a", &key, "");
     assert_eq!(get().await.status, 404);
@@ -39,7 +41,7 @@ async fn partitioned_node_stops_accepting_access_keys() {
 
 #[tokio::test]
 async fn change_stream_starts_immediately_and_closes_on_key_revocation() {
-    let server = serve_with_access_control(guard_with_mode(AuthMode::Enforce)).await;
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
     let key = server.create_key(1, &["read,define:raw"]).await;
     let table = "/v1/tables/raw";
     let authorization = format!("Bearer {key}");
@@ -70,16 +72,17 @@ async fn change_stream_starts_immediately_and_closes_on_key_revocation() {
 #[tokio::test]
 async fn resumed_node_learns_revocations_before_authenticating() {
     let cluster = TestCluster::with_nodes(&["a", "b"]).await;
-    let server = serve_cluster(cluster, guard_with_mode(AuthMode::Enforce)).await;
+    let server = serve_cluster(cluster, access_control_with_mode(AuthMode::Enforce)).await;
     let key = server.create_key(1, &["read:raw"]).await;
     let cluster = &server.cluster;
     cluster.set_partitioned(true);
-    let other = cluster.nodes[1].clone();
+    let other_node = cluster.nodes[1].clone();
     let change = CatalogChange::RevokeKeys {
         ids: BTreeSet::from([key[3..19].parse().expect("an id")]),
         keeps_children: false,
     };
-    let revoked = tokio::spawn(async move { other.publish_catalog_change(change, 1_000).await });
+    let revoke_task =
+        tokio::spawn(async move { other_node.publish_catalog_change(change, 1_000).await });
     // Simulate a 60-second pause of both nodes.
     cluster.clock.advance_ms(60_000);
     while !cluster.nodes[0].is_catching_up() {
@@ -87,12 +90,13 @@ async fn resumed_node_learns_revocations_before_authenticating() {
     }
     let mut get =
         std::pin::pin!(server.send_with_key(Method::GET, "/v1/tables/raw/items/a", &key, ""));
-    let early = tokio::time::timeout(Duration::from_millis(100), &mut get).await;
-    assert!(early.is_err(), "the request should still be waiting: {early:?}");
+    let early_result = tokio::time::timeout(Duration::from_millis(100), &mut get).await;
+    assert!(early_result.is_err(), "the request should still be waiting: {early_result:?}");
     cluster.set_partitioned(false);
     cluster.advance_until(|node| !node.is_catching_up()).await;
     let reply = get.await;
-    // On a slow test host, the one-second wait for catch-up may time out first, which gives 503.
+    // Accept 503 as well as 401: on a slow test host, the request may time out after one second
+    // while the node catches up with its peers.
     assert!(matches!(reply.status.as_u16(), 401 | 503), "{reply:?}");
-    drop(revoked);
+    drop(revoke_task);
 }

@@ -20,14 +20,14 @@ async fn serve_orders_table(extra_settings: Value) -> TestServer {
     let mut definition = json!({"consistency": "strict", "sort_keys": true});
     let settings = definition.as_object_mut().expect("settings");
     settings.extend(extra_settings.as_object().expect("settings").clone());
-    let created = server.put(ORDERS_PATH, &[], definition.to_string()).await;
-    assert_eq!(created.status, 201, "{created:?}");
+    let create_response = server.put(ORDERS_PATH, &[], definition.to_string()).await;
+    assert_eq!(create_response.status, 201, "{create_response:?}");
     server
 }
 
 async fn patch_table(server: &TestServer, settings: Value) {
-    let changed = server.send(Method::PATCH, ORDERS_PATH, &[], settings.to_string());
-    assert_eq!(changed.await.status, 200);
+    let patch_request = server.send(Method::PATCH, ORDERS_PATH, &[], settings.to_string());
+    assert_eq!(patch_request.await.status, 200);
 }
 
 async fn put(server: &TestServer, key: &str, value: Value) -> TestResponse {
@@ -72,12 +72,17 @@ async fn wait_until(server: &TestServer, description: &str, condition: impl Asyn
 
 /// Waits until an index query returns exactly these sort keys.
 async fn wait_for_index_results(server: &TestServer, query: &str, keys: &[&str]) {
-    let matches = async || query_index(server, query).await.is_some_and(|found| found == keys);
+    let matches =
+        async || query_index(server, query).await.is_some_and(|found_keys| found_keys == keys);
     wait_until(server, &format!("{query} gives {keys:?}"), matches).await;
 }
 
 /// Sends an internal request directly to a partition's Raft group, bypassing the HTTP API.
-async fn kind(server: &TestServer, partition: Partition, kind: RequestKind) -> StrictResponse {
+async fn execute_in_partition(
+    server: &TestServer,
+    partition: Partition,
+    kind: RequestKind,
+) -> StrictResponse {
     let node = &server.cluster.nodes[0];
     let item = StrictItemRequest {
         partition,
@@ -93,7 +98,7 @@ async fn kind(server: &TestServer, partition: Partition, kind: RequestKind) -> S
 async fn scan_row_keys(server: &TestServer, range: KeyRange) -> Vec<(Partition, ItemKey)> {
     let mut rows = Vec::new();
     for partition in (0..server.cluster.nodes[0].partition_count()).map(Partition) {
-        let listing = RangeScan {
+        let range_scan = RangeScan {
             range: range.clone(),
             reverse: false,
             limit: 1_000,
@@ -101,12 +106,12 @@ async fn scan_row_keys(server: &TestServer, range: KeyRange) -> Vec<(Partition, 
             projection: ScanProjection::Metadata,
             background: false,
         };
-        let StrictResponse::ScanPage(listed) =
-            kind(server, partition, RequestKind::Scan(listing)).await
+        let StrictResponse::ScanPage(scan_page) =
+            execute_in_partition(server, partition, RequestKind::Scan(range_scan)).await
         else {
             panic!("scan of {partition:?} failed");
         };
-        rows.extend(listed.items.into_iter().map(|(key, _)| (partition, key)));
+        rows.extend(scan_page.items.into_iter().map(|(key, _)| (partition, key)));
     }
     rows
 }
@@ -137,8 +142,8 @@ async fn global_index_matches_first_field_and_sorts_by_second() {
         wait_for_index_results(&server, query, keys).await;
     }
     let page = server.get(&format!("{ORDERS_PATH}/indexes/by_day/42")).await;
-    let listed = server.get(&format!("{ORDERS_PATH}/items/e")).await;
-    assert_eq!(page.json()["items"], listed.json()["items"]);
+    let scan_page = server.get(&format!("{ORDERS_PATH}/items/e")).await;
+    assert_eq!(page.json()["items"], scan_page.json()["items"]);
     put(&server, "e/5", json!({"customer": "42", "day": 0})).await;
     server.delete(&format!("{ORDERS_PATH}/items/a/1"), &[]).await;
     // Even while the index is stale, a query never returns an item whose indexed value has changed.
@@ -180,26 +185,26 @@ async fn invalid_index_requests_are_rejected_without_side_effects() {
         ("within/1", "specify one with ?partition_key="),
         ("within/1?partition_key=a&prefix=1", "only a string"),
     ] {
-        let rejected = server.get(&format!("{ORDERS_PATH}/indexes/{query}")).await;
-        let detail = rejected.assert_problem(400, "bad_request");
+        let rejected_response = server.get(&format!("{ORDERS_PATH}/indexes/{query}")).await;
+        let detail = rejected_response.assert_problem(400, "bad_request");
         assert!(detail.contains(expected_text), "{query}: {detail}");
     }
-    let unknown = server.get(&format!("{ORDERS_PATH}/indexes/two/1")).await;
-    assert!(unknown.assert_problem(404, "no_such_index").contains("one, within"));
-    let oversized = json!({"a": "x".repeat(1_025)});
-    let rejected = put(&server, "k/1", oversized.clone()).await;
-    assert!(rejected.assert_problem(422, "value_refused").contains("/a"));
+    let unknown_index_response = server.get(&format!("{ORDERS_PATH}/indexes/two/1")).await;
+    assert!(unknown_index_response.assert_problem(404, "no_such_index").contains("one, within"));
+    let oversized_value = json!({"a": "x".repeat(1_025)});
+    let rejected_response = put(&server, "k/1", oversized_value.clone()).await;
+    assert!(rejected_response.assert_problem(422, "value_refused").contains("/a"));
     let put_request = |key, value| json!({"put": {"table": "orders", "partition_key": "k", "sort_key": key, "value": value}});
     let transaction =
-        json!({"requests": [put_request("1", oversized), put_request("2", json!({"a": 1}))]});
-    let rejected = server.post("/v1/transaction", transaction.to_string()).await;
-    rejected.assert_problem(409, "transaction_refused");
-    let listed = server.get(&format!("{ORDERS_PATH}/items/k")).await;
-    assert_eq!(listed.json()["items"], json!([]));
+        json!({"requests": [put_request("1", oversized_value), put_request("2", json!({"a": 1}))]});
+    let rejected_response = server.post("/v1/transaction", transaction.to_string()).await;
+    rejected_response.assert_problem(409, "transaction_refused");
+    let scan_page = server.get(&format!("{ORDERS_PATH}/items/k")).await;
+    assert_eq!(scan_page.json()["items"], json!([]));
     for (key, value) in [("indexes", json!({"a": "/a"})), ("history", json!("1h"))] {
-        let eventual = json!({ key: value }).to_string();
-        let rejected = server.put("/v1/tables/other", &[], eventual).await;
-        assert!(rejected.assert_problem(422, "invalid_table").contains("strict"));
+        let eventual_definition = json!({ key: value }).to_string();
+        let rejected_response = server.put("/v1/tables/other", &[], eventual_definition).await;
+        assert!(rejected_response.assert_problem(422, "invalid_table").contains("strict"));
     }
     let history = server.get(&format!("{ORDERS_PATH}/changes?every=true")).await;
     assert!(history.assert_problem(409, "no_changes_kept").contains("--history"));
@@ -208,7 +213,8 @@ async fn invalid_index_requests_are_rejected_without_side_effects() {
 #[tokio::test]
 async fn index_is_added_dropped_and_rebuilt_on_populated_table() {
     let server = serve_orders_table(json!({})).await;
-    // The items span more Raft groups than a node may scan concurrently.
+    // Write enough items to span more Raft groups than a node may scan concurrently while building
+    // an index.
     let keys: Vec<String> = (100..220).map(|number| number.to_string()).collect();
     for key in &keys {
         put(&server, &format!("p{key}/{key}"), json!({"colour": "red"})).await;
@@ -220,8 +226,10 @@ async fn index_is_added_dropped_and_rebuilt_on_populated_table() {
     for deleted_count in 0..2 {
         patch_table(&server, json!({"indexes": {"by_colour": "/colour"}})).await;
         let is_complete = async || {
-            let found = query_index(&server, lookup).await;
-            found.inspect(|found| assert_eq!(found, &keys[deleted_count..])).is_some()
+            let found_keys = query_index(&server, lookup).await;
+            found_keys
+                .inspect(|found_keys| assert_eq!(found_keys, &keys[deleted_count..]))
+                .is_some()
         };
         wait_until(&server, "the index is complete", is_complete).await;
         patch_table(&server, json!({"indexes": null})).await;
@@ -248,14 +256,14 @@ async fn inconsistent_index_is_repaired_and_dropped_with_its_table() {
     for (partition, key) in [entries[0].clone(), item] {
         let (keys, revision) = (vec![key], u64::MAX);
         let remove = RequestKind::IndexTask(Box::new(IndexTask::RemoveRows { keys, revision }));
-        kind(&server, partition, remove).await;
+        execute_in_partition(&server, partition, remove).await;
     }
     wait_for_index_results(&server, lookup, &["2", "3"]).await;
     assert_eq!(node.verify_indexes(&table).await, Ok(2));
     wait_for_index_results(&server, lookup, &["1", "2"]).await;
     assert_eq!(node.verify_indexes(&table).await, Ok(0));
-    let deleted = server.delete(&format!("{ORDERS_PATH}?confirm=orders"), &[]).await;
-    assert_eq!(deleted.status, 204);
+    let delete_response = server.delete(&format!("{ORDERS_PATH}?confirm=orders"), &[]).await;
+    assert_eq!(delete_response.status, 204);
     server.put(ORDERS_PATH, &[], r#"{"consistency":"strict"}"#).await;
     assert_eq!(scan_row_keys(&server, KeyRange::for_table(hidden_table_id(table.id))).await, []);
 }
@@ -267,7 +275,7 @@ async fn history_records_every_change_with_previous_value() {
     let initial_page = server.get(&path).await.json();
     let first = put(&server, "a/1", json!(1)).await;
     put(&server, "a/1", json!(2)).await;
-    let deleted = server.delete(&format!("{ORDERS_PATH}/items/a/1"), &[]).await;
+    let delete_response = server.delete(&format!("{ORDERS_PATH}/items/a/1"), &[]).await;
     let put_request = |key, value| json!({"put": {"table": "orders", "partition_key": key, "sort_key": "1", "value": value}});
     let both = json!({"requests": [put_request("a", 3), put_request("b", 4)]});
     server.post("/v1/transaction", both.to_string()).await;
@@ -291,7 +299,7 @@ async fn history_records_every_change_with_previous_value() {
     assert_eq!(changes_a.iter().map(both).collect::<Value>(), expected);
     assert_eq!(changes_a[0]["version"].to_string(), first.header("kinfold-version"));
     assert_eq!(changes_a[1]["old"]["etag"], first.header("etag"));
-    assert_eq!(changes_a[2]["version"].to_string(), deleted.header("kinfold-version"));
+    assert_eq!(changes_a[2]["version"].to_string(), delete_response.header("kinfold-version"));
     assert_eq!((&changes_a[2]["deleted"], &changes_a[5]["expired"]), (&json!(true), &json!(true)));
     assert!(changes_a[3]["transaction"].is_string() && changes_a[4].get("transaction").is_none());
     assert_eq!((changes_b.len(), &changes_b[0]["transaction"]), (1, &changes_a[3]["transaction"]));
@@ -299,8 +307,8 @@ async fn history_records_every_change_with_previous_value() {
     patch_table(&server, json!({"history": "7d"})).await;
     server.cluster.clock.advance_ms(3_600_000);
     advance_time(&server, 2_000).await;
-    let expired = server.get(&format!("{path}&cursor={cursor}")).await;
-    expired.assert_problem(410, "cursor_expired");
+    let expired_cursor_response = server.get(&format!("{path}&cursor={cursor}")).await;
+    expired_cursor_response.assert_problem(410, "cursor_expired");
     let start = format!("{path}&cursor=start");
     let is_empty = async || server.get(&start).await.json()["items"] == json!([]);
     wait_until(&server, "the history records expire", is_empty).await;

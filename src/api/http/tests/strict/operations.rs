@@ -5,11 +5,11 @@ use super::*;
 #[tokio::test]
 async fn concurrent_operations_are_applied_serially() {
     let server = serve_strict_table().await;
-    let unsupported = server.post(&format!("{ITEM_PATH}/operations"), "1").await;
-    unsupported.assert_problem(405, "method_not_allowed");
+    let unsupported_response = server.post(&format!("{ITEM_PATH}/operations"), "1").await;
+    unsupported_response.assert_problem(405, "method_not_allowed");
     let definition = r#"{"consistency":"strict","reconciler":"sum"}"#;
-    let created = server.put("/v1/tables/orders", &[], definition).await;
-    assert_eq!(created.status, 201, "{created:?}");
+    let create_response = server.put("/v1/tables/orders", &[], definition).await;
+    assert_eq!(create_response.status, 201, "{create_response:?}");
     let item = "/v1/tables/orders/items/k";
     let operations = format!("{item}/operations");
     let increment = |key: &'static str| {
@@ -19,21 +19,25 @@ async fn concurrent_operations_are_applied_serially() {
     };
     let first = increment("a").await;
     assert_eq!((first.status.as_u16(), &*first.body), (200, &b"1"[..]), "{first:?}");
-    let concurrent = tokio::join!(increment("b"), increment("c"), increment("d"));
-    let numbers = [&concurrent.0, &concurrent.1, &concurrent.2].map(|reply| reply.body.to_vec());
+    let concurrent_responses = tokio::join!(increment("b"), increment("c"), increment("d"));
+    let numbers = [&concurrent_responses.0, &concurrent_responses.1, &concurrent_responses.2]
+        .map(|reply| reply.body.to_vec());
     let numbers: std::collections::BTreeSet<Vec<u8>> = numbers.into_iter().collect();
     assert_eq!(numbers.into_iter().collect::<Vec<_>>(), [b"2", b"3", b"4"]);
-    let retried = increment("a").await;
-    assert_eq!((&retried.body, version_headers(&retried)), (&first.body, version_headers(&first)));
+    let retry_response = increment("a").await;
+    assert_eq!(
+        (&retry_response.body, version_headers(&retry_response)),
+        (&first.body, version_headers(&first))
+    );
     let read = server.get(item).await;
     assert_eq!((read.status.as_u16(), &*read.body), (200, &b"4"[..]));
 
-    let rejected = server.post(&operations, "{}").await;
-    rejected.assert_problem(409, "operation_refused");
-    assert_eq!(rejected.json()["stored"], "no");
-    let unmet = [("if-none-match", "*")];
-    let unmet = server.send(Method::POST, &operations, &unmet, "1").await;
-    unmet.assert_problem(412, "precondition_failed");
+    let rejected_response = server.post(&operations, "{}").await;
+    rejected_response.assert_problem(409, "operation_refused");
+    assert_eq!(rejected_response.json()["stored"], "no");
+    let unmet_precondition = [("if-none-match", "*")];
+    let unmet_precondition = server.send(Method::POST, &operations, &unmet_precondition, "1").await;
+    unmet_precondition.assert_problem(412, "precondition_failed");
     server.put(item, &[], "7").await.assert_problem(405, "operations_only");
     let (reply, responses) = send_batch(
         &server,

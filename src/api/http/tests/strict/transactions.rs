@@ -56,10 +56,10 @@ async fn committed_transaction_returns_etags_and_versions() {
         item_request("delete", "c", json!({})),
         item_request("check", "d", if_absent),
     ];
-    let committed = transact(&server, &requests).await;
-    assert_eq!(committed.status, 200, "{committed:?}");
-    assert_eq!(statuses(&committed), [204, 204, 404, 204]);
-    let first = &committed.json()["answers"][0];
+    let commit_response = transact(&server, &requests).await;
+    assert_eq!(commit_response.status, 200, "{commit_response:?}");
+    assert_eq!(statuses(&commit_response), [204, 204, 404, 204]);
+    let first = &commit_response.json()["answers"][0];
     let read = server.get("/v1/tables/locks/items/a").await;
     assert_eq!(first["etag"], read.header("etag"));
     assert_eq!(first["version"].to_string(), read.header("kinfold-version"));
@@ -67,9 +67,9 @@ async fn committed_transaction_returns_etags_and_versions() {
     let condition = json!({"if_match": first["etag"]});
     let requests =
         [item_request("check", "a", condition.clone()), item_request("delete", "b", json!({}))];
-    let committed = transact(&server, &requests).await;
-    assert_eq!(statuses(&committed), [204, 204], "{committed:?}");
-    assert_eq!(committed.json()["answers"][0]["etag"], condition["if_match"]);
+    let commit_response = transact(&server, &requests).await;
+    assert_eq!(statuses(&commit_response), [204, 204], "{commit_response:?}");
+    assert_eq!(commit_response.json()["answers"][0]["etag"], condition["if_match"]);
     assert_eq!(value_or_status(&server, "b").await, "404");
     // A condition check does not change the item's version.
     let reread = server.get("/v1/tables/locks/items/a").await;
@@ -82,11 +82,11 @@ async fn failed_condition_aborts_transaction_and_is_reported() {
     assert_eq!(transact(&server, &[put_request("a", 1)]).await.status, 200);
     let if_absent = json!({"value": 2, "if_none_match": "*"});
     let requests = [put_request("b", 2), item_request("put", "a", if_absent), put_request("c", 3)];
-    let rejected = transact(&server, &requests).await;
-    rejected.assert_problem(409, "transaction_refused");
-    assert_eq!(rejected.json()["stored"], "no");
-    assert_eq!(statuses(&rejected), [424, 412, 424]);
-    let body = rejected.json();
+    let rejected_response = transact(&server, &requests).await;
+    rejected_response.assert_problem(409, "transaction_refused");
+    assert_eq!(rejected_response.json()["stored"], "no");
+    assert_eq!(statuses(&rejected_response), [424, 412, 424]);
+    let body = rejected_response.json();
     let current = server.get("/v1/tables/locks/items/a").await;
     assert_eq!(body["answers"][0]["code"], "not_done");
     assert_eq!(body["answers"][1]["code"], "precondition_failed");
@@ -103,13 +103,13 @@ async fn transaction_can_include_module_operations() {
     assert_eq!(server.put("/v1/tables/sums", &[], definition).await.status, 201);
     let add =
         |body: Value| json!({"operation": {"table": "sums", "partition_key": "k", "body": body}});
-    let committed = transact(&server, &[add(json!(2)), put_request("a", 1)]).await;
-    assert_eq!(statuses(&committed), [200, 204], "{committed:?}");
-    let sum = committed.json()["answers"][0]["value"].to_string();
+    let commit_response = transact(&server, &[add(json!(2)), put_request("a", 1)]).await;
+    assert_eq!(statuses(&commit_response), [200, 204], "{commit_response:?}");
+    let sum = commit_response.json()["answers"][0]["value"].to_string();
     assert_eq!(sum.trim_matches('"'), "2");
-    let rejected = transact(&server, &[put_request("a", 2), add(json!({}))]).await;
-    rejected.assert_problem(409, "transaction_refused");
-    assert_eq!(statuses(&rejected), [424, 409]);
+    let rejected_response = transact(&server, &[put_request("a", 2), add(json!({}))]).await;
+    rejected_response.assert_problem(409, "transaction_refused");
+    assert_eq!(statuses(&rejected_response), [424, 409]);
     assert_eq!(value_or_status(&server, "a").await, "1");
 }
 
@@ -132,14 +132,15 @@ async fn retried_transaction_returns_original_response() {
     let first = transact_with_headers(&server, &key, &requests).await;
     assert_eq!(first.status, 200, "{first:?}");
     assert_eq!(transact(&server, &[put_request("a", 7)]).await.status, 200);
-    let retried = transact_with_headers(&server, &key, &requests).await;
-    assert_eq!(retried.json(), first.json());
+    let retry_response = transact_with_headers(&server, &key, &requests).await;
+    assert_eq!(retry_response.json(), first.json());
     assert_eq!(value_or_status(&server, "a").await, "7");
     let other =
         transact_with_headers(&server, &key, &[put_request("a", 1), put_request("b", 3)]).await;
     other.assert_problem(422, "idempotency_key_reused");
 
-    // Rejections are deduplicated too, unless the request is marked as a first attempt.
+    // Retrying a rejected transaction with the same idempotency key returns the same rejection,
+    // unless the request has `Kinfold-Attempt: 1`.
     let if_absent = json!({"value": 1, "if_none_match": "*"});
     let requests = [item_request("put", "a", if_absent), put_request("c", 3)];
     let key = [("idempotency-key", "order 2")];
@@ -157,11 +158,11 @@ async fn retried_transaction_returns_original_response() {
 #[tokio::test]
 async fn invalid_transaction_is_rejected_without_side_effects() {
     let server = serve_strict_table().await;
-    let eventual = json!({"put": {"table": "raw", "partition_key": "a", "value": 1}});
-    let rejected = transact(&server, &[put_request("a", 1), eventual]).await;
-    let detail = rejected.assert_problem(400, "not_strict");
+    let eventual_table_put = json!({"put": {"table": "raw", "partition_key": "a", "value": 1}});
+    let rejected_response = transact(&server, &[put_request("a", 1), eventual_table_put]).await;
+    let detail = rejected_response.assert_problem(400, "not_strict");
     assert!(detail.contains("request 1"), "{detail}");
-    assert_eq!(rejected.json()["request"], 1);
+    assert_eq!(rejected_response.json()["request"], 1);
     let too_many: Vec<Value> = (0..101).map(|key| put_request(&key.to_string(), 1)).collect();
     for requests in [
         vec![],

@@ -69,7 +69,8 @@ impl ModuleRegistry for FakeModules {
         false
     }
 
-    /// Derives the module's kind and law check result from the suffix of `bytes`.
+    /// Fakes module validation: `bytes` ending in "data type" count as a CRDT, and `bytes` ending
+    /// in "unlawful" violate the merge laws.
     fn inspect(&self, bytes: &Bytes, accept_unlawful: bool) -> Result<ModuleInfo, ModuleError> {
         if !bytes.starts_with(b"\0asm") {
             return Err(ModuleError::Invalid("it does not begin with \\0asm".into()));
@@ -100,7 +101,7 @@ impl ModuleRegistry for FakeModules {
     }
 
     fn stats(&self, _: Digest) -> ModuleStats {
-        ModuleStats { folds: 9, failures: 3, rejections: 2, fuel: 0 }
+        ModuleStats { calls: 9, failures: 3, rejections: 2, fuel: 0 }
     }
 
     fn all_stats(&self) -> BTreeMap<Digest, ModuleStats> {
@@ -109,7 +110,7 @@ impl ModuleRegistry for FakeModules {
 }
 
 impl ModuleRunner for FakeModules {
-    fn submit(&self, request: ModuleRequest, done: ModuleCallback) {
+    fn submit(&self, request: ModuleRequest, on_complete: ModuleCallback) {
         let has_value = |text: &[u8]| {
             let mut siblings = request.siblings.iter();
             siblings.any(|sibling| {
@@ -123,6 +124,6 @@ impl ModuleRunner for FakeModules {
         } else {
             NativeModuleRunner::execute(&request)
         };
-        done(reply, 0);
+        on_complete(reply, 0);
     }
 }

@@ -41,16 +41,17 @@ impl Replica {
     }
 
     /// Adds an element, using the element as the idempotency key.
-    fn add(&mut self, number: u8) {
+    fn add(&mut self, element: u8) {
         let item = ItemKey::new(TableId(1), b"cart", None);
-        let idempotency = IdempotencyRecord::new(&item, &[number], &[b"add"]);
+        let idempotency = IdempotencyRecord::new(&item, &[element], &[b"add"]);
         if idempotency.status_in(self.row.set.context()) == IdempotencyStatus::AlreadyApplied {
             return;
         }
-        let state: Bytes = self.elements().into_iter().chain([number]).collect();
-        let (planned, dot, at_us) = mint_operation_dot(self.row.clone(), &self.mint_params());
+        let state: Bytes = self.elements().into_iter().chain([element]).collect();
+        let (planned_row, dot, at_us) = mint_operation_dot(self.row.clone(), &self.mint_params());
         let state = (state, "application/octet-stream".into());
-        self.row = plan_deduplicated_operation(planned, (dot, at_us), state, None, idempotency, 10);
+        self.row =
+            plan_deduplicated_operation(planned_row, (dot, at_us), state, None, idempotency, 10);
     }
 
     /// Deletes the item with this replica's context. Returns the delta to replicate.
@@ -78,24 +79,24 @@ impl Replica {
 /// Returns two replicas that share `element_count` elements and then each applied the same
 /// addition: one just before crashing, the other on the retry.
 fn carts_with_unreplicated_attempt(element_count: u8) -> (Replica, Replica) {
-    let [mut crashed, mut survivor, _] = replicas();
-    (0..element_count).for_each(|number| crashed.add(number));
-    survivor.sync_from(&crashed);
-    crashed.add(100);
+    let [mut crashed_replica, mut survivor, _] = replicas();
+    (0..element_count).for_each(|number| crashed_replica.add(number));
+    survivor.sync_from(&crashed_replica);
+    crashed_replica.add(100);
     survivor.add(100);
-    (crashed, survivor)
+    (crashed_replica, survivor)
 }
 
 #[test]
 fn delete_supersedes_duplicate_attempt_on_crashed_node() {
     for element_count in [0, 1, 2 * MAX_IDEMPOTENCY_KEYS as u8] {
-        let (crashed, mut survivor) = carts_with_unreplicated_attempt(element_count);
+        let (crashed_replica, mut survivor) = carts_with_unreplicated_attempt(element_count);
         survivor.add(101);
         let delta = survivor.delete();
         let (mut local, mut remote, mut synced_by_delta) =
-            (crashed.clone(), survivor.clone(), crashed.clone());
+            (crashed_replica.clone(), survivor.clone(), crashed_replica.clone());
         local.sync_from(&survivor);
-        remote.sync_from(&crashed);
+        remote.sync_from(&crashed_replica);
         synced_by_delta.row.set.sync(&delta);
         assert_eq!(local.row.set, remote.row.set);
         assert!(local.row.set.is_absent(), "{element_count}: {local:?}");
@@ -105,9 +106,9 @@ fn delete_supersedes_duplicate_attempt_on_crashed_node() {
 
 #[test]
 fn both_attempts_are_kept_unless_item_is_deleted() {
-    let (mut crashed, survivor) = carts_with_unreplicated_attempt(1);
-    crashed.sync_from(&survivor);
-    assert_eq!(crashed.row.set.len(), 2, "the module may rely on either");
+    let (mut crashed_replica, survivor) = carts_with_unreplicated_attempt(1);
+    crashed_replica.sync_from(&survivor);
+    assert_eq!(crashed_replica.row.set.len(), 2, "the module may rely on either");
 }
 
 #[derive(Clone, Debug)]

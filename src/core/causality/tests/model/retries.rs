@@ -8,7 +8,8 @@ use crate::evicted_keys::{EvictedKey, apply_with_evicted_keys, keys_to_look_up};
 use crate::idempotency::{IdempotencyRecord, IdempotencyStatus, MAX_IDEMPOTENCY_KEYS};
 use crate::planted_bugs::{self, PlantedBug};
 
-/// Limits under which contexts keep all nodes, but only the latest idempotency keys.
+/// Sibling limits under which truncating a causal context drops old idempotency keys, but never a
+/// node's entry.
 const LIMITS: SiblingLimits = SiblingLimits { max_actors: NODES, ..NO_LIMITS };
 
 /// Maps each write's number to the writes that its client had seen.
@@ -40,9 +41,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 #[derive(Default)]
 struct Replica {
     row: Row,
-    evicted: Vec<EvictedKey>,
+    evicted_keys: Vec<EvictedKey>,
     /// The writes that the replica received from clients or peers.
-    received: BTreeSet<usize>,
+    received_writes: BTreeSet<usize>,
 }
 
 #[derive(Default)]
@@ -55,16 +56,16 @@ struct RetryModel {
     deltas: Vec<(SiblingSet, usize)>,
 }
 
-fn idempotency_record(write: usize) -> IdempotencyRecord {
+fn idempotency_record(write_number: usize) -> IdempotencyRecord {
     let item = crate::id::ItemKey::new(crate::id::TableId(1), b"cart", None);
-    IdempotencyRecord::new(&item, &write.to_be_bytes(), &[b"write"])
+    IdempotencyRecord::new(&item, &write_number.to_be_bytes(), &[b"write"])
 }
 
 impl RetryModel {
     fn mutate(&mut self, node: usize, mutation: Mutation) -> MutationOutcome {
         let replica = &mut self.replicas[node];
         let lookup_keys = keys_to_look_up(&replica.row.set, &mutation);
-        let evicted = replica.evicted.iter().copied();
+        let evicted = replica.evicted_keys.iter().copied();
         let evicted: Vec<EvictedKey> = evicted
             .filter(|evicted| lookup_keys.contains(&evicted.idempotency.key_hash()))
             .collect();
@@ -74,7 +75,7 @@ impl RetryModel {
         if let Some(row) = new_row {
             replica.row = row;
         }
-        replica.evicted.extend(newly_evicted);
+        replica.evicted_keys.extend(newly_evicted);
         outcome
     }
 
@@ -92,14 +93,14 @@ impl RetryModel {
     }
 
     /// Sends one attempt of a write to a node, and checks that a duplicate changes nothing.
-    fn send(&mut self, write: usize, node: usize) {
-        let is_duplicate = self.replicas[node].received.contains(&write);
-        let before = self.replicas[node].row.clone();
+    fn send_attempt(&mut self, write_number: usize, node: usize) {
+        let is_duplicate = self.replicas[node].received_writes.contains(&write_number);
+        let row_before = self.replicas[node].row.clone();
         let client_write = ClientWrite {
-            client_context: self.request_contexts[write].clone(),
+            client_context: self.request_contexts[write_number].clone(),
             value: Some(Bytes::from_static(b"v")),
             content_type: "text/plain".into(),
-            idempotency: Some(idempotency_record(write)),
+            idempotency: Some(idempotency_record(write_number)),
             expires_at_us: None,
             now_us: 0,
             #[cfg(feature = "next-release")]
@@ -117,10 +118,13 @@ impl RetryModel {
             panic!("the write was rejected");
         };
         if is_duplicate {
-            assert_eq!(self.replicas[node].row, before, "write {write} was applied twice");
+            assert_eq!(
+                self.replicas[node].row, row_before,
+                "write {write_number} was applied twice"
+            );
         }
-        self.replicas[node].received.insert(write);
-        self.deltas.push((written.delta, write));
+        self.replicas[node].received_writes.insert(write_number);
+        self.deltas.push((written.delta, write_number));
     }
 
     fn apply_step(&mut self, step: &Step) {
@@ -138,11 +142,11 @@ impl RetryModel {
                 let write = self.request_contexts.len();
                 self.request_contexts.push(context);
                 self.predecessors.insert(write, predecessors);
-                self.send(write, node);
+                self.send_attempt(write, node);
             }
             Step::Retry { write, node } => {
                 if !self.request_contexts.is_empty() {
-                    self.send(write % self.request_contexts.len(), node);
+                    self.send_attempt(write % self.request_contexts.len(), node);
                 }
             }
             Step::Deliver { delta, node } => {
@@ -164,25 +168,25 @@ impl RetryModel {
         predecessors.copied().chain(writes.iter().copied()).collect()
     }
 
-    fn deliver(&mut self, delta: usize, node: usize) {
-        let (set, write) = self.deltas[delta].clone();
+    fn deliver(&mut self, delta_index: usize, node: usize) {
+        let (set, write_number) = self.deltas[delta_index].clone();
         let max_actors = LIMITS.max_actors;
         self.mutate(node, Mutation::Sync { set, max_actors });
-        self.replicas[node].received.insert(write);
+        self.replicas[node].received_writes.insert(write_number);
     }
 
     /// Checks that each replica still has the idempotency key of every write that it received.
     fn check_keys_retained(&self) {
         for node in 0..NODES {
-            for write in self.replicas[node].received.iter().copied() {
+            for write in self.replicas[node].received_writes.iter().copied() {
                 let context = self.replicas[node].row.set.context();
-                let evicted = self.replicas[node].evicted.iter();
-                let is_known = idempotency_record(write).status_in(context)
+                let evicted = self.replicas[node].evicted_keys.iter();
+                let is_key_retained = idempotency_record(write).status_in(context)
                     == IdempotencyStatus::AlreadyApplied
                     || evicted
                         .clone()
                         .any(|evicted| evicted.idempotency == idempotency_record(write));
-                assert!(is_known, "{node} forgot write {write}");
+                assert!(is_key_retained, "{node} forgot write {write}");
             }
         }
     }
@@ -229,7 +233,7 @@ fn siblings_after_late_retry() -> usize {
         let (node, blind) = (0, false);
         model.apply_step(&Step::Write { node, blind });
     }
-    model.replicas[0].received.clear();
+    model.replicas[0].received_writes.clear();
     model.apply_step(&Step::Retry { write: 0, node: 0 });
     model.live_writes(0).len()
 }

@@ -33,11 +33,11 @@ pub fn zone_limits(replicas: u32, members: &[PlacementCandidate]) -> Vec<(u32, u
 
 /// Counts the replicas that are on a new node in `after`.
 pub fn count_moves(before: &Layout, after: &Layout) -> usize {
-    let count_new = |partition| {
+    let count_new_replicas = |partition| {
         let old_holders: Vec<_> = before.holders(partition).collect();
         after.holders(partition).filter(|node| !old_holders.contains(node)).count()
     };
-    (0..after.partitions()).map(|partition| count_new(Partition(partition))).sum()
+    (0..after.partitions()).map(|partition| count_new_replicas(Partition(partition))).sum()
 }
 
 /// Returns the fewest replica moves of any valid successor of `before`. `after` can be any valid
@@ -53,17 +53,18 @@ pub fn min_moves(before: &Layout, after: &Layout, members: &[PlacementCandidate]
         .map(|(_, share)| (share.floor() as u32, share.ceil() as u32))
         .collect();
 
-    let matrix = |layout: &Layout| -> Vec<Vec<bool>> {
+    let placement_matrix = |layout: &Layout| -> Vec<Vec<bool>> {
         let holds = |partition: u32| {
             let holders: Vec<_> = layout.holders(Partition(partition)).collect();
             members.iter().map(|member| holders.contains(&member.node)).collect()
         };
         (0..layout.partitions()).map(holds).collect()
     };
-    let (old, mut current) = (matrix(before), matrix(after));
+    let (old_placement, mut current_placement) =
+        (placement_matrix(before), placement_matrix(after));
     loop {
         let mut replica_counts = vec![0u32; nodes];
-        for row in &current {
+        for row in &current_placement {
             (0..nodes).filter(|&node| row[node]).for_each(|node| replica_counts[node] += 1);
         }
         // `edges[x][y]` is the cheapest move of one replica from node x to node y. The last row and
@@ -77,16 +78,20 @@ pub fn min_moves(before: &Layout, after: &Layout, members: &[PlacementCandidate]
                 edges[nodes][node] = (0, 0);
             }
         }
-        for (partition, (current, old)) in current.iter().zip(&old).enumerate() {
+        for (partition, (current_placement, old_placement)) in
+            current_placement.iter().zip(&old_placement).enumerate()
+        {
             let zone_replicas: Vec<u32> = (0..nodes)
-                .map(|x| (0..nodes).filter(|&y| current[y] && same_zone(x, y)).count() as u32)
+                .map(|x| {
+                    (0..nodes).filter(|&y| current_placement[y] && same_zone(x, y)).count() as u32
+                })
                 .collect();
-            for x in (0..nodes).filter(|&x| current[x]) {
-                for y in (0..nodes).filter(|&y| !current[y]) {
-                    let edge_cost = i32::from(!old[y]) - i32::from(!old[x]);
-                    let allowed = same_zone(x, y)
+            for x in (0..nodes).filter(|&x| current_placement[x]) {
+                for y in (0..nodes).filter(|&y| !current_placement[y]) {
+                    let edge_cost = i32::from(!old_placement[y]) - i32::from(!old_placement[x]);
+                    let is_move_allowed = same_zone(x, y)
                         || (zone_replicas[x] > limits[x].0 && zone_replicas[y] < limits[y].1);
-                    if allowed && edge_cost < edges[x][y].0 {
+                    if is_move_allowed && edge_cost < edges[x][y].0 {
                         edges[x][y] = (edge_cost, partition);
                     }
                 }
@@ -97,14 +102,20 @@ pub fn min_moves(before: &Layout, after: &Layout, members: &[PlacementCandidate]
         };
         for pair in cycle.windows(2).filter(|pair| pair[0] < nodes && pair[1] < nodes) {
             let partition = edges[pair[0]][pair[1]].1;
-            current[partition][pair[0]] = false;
-            current[partition][pair[1]] = true;
+            current_placement[partition][pair[0]] = false;
+            current_placement[partition][pair[1]] = true;
         }
     }
-    let count_new = |current: &Vec<bool>, old: &Vec<bool>| {
-        (0..nodes).filter(|&x| current[x] && !old[x]).count()
+    let count_new_replicas = |current_placement: &Vec<bool>, old_placement: &Vec<bool>| {
+        (0..nodes).filter(|&x| current_placement[x] && !old_placement[x]).count()
     };
-    current.iter().zip(&old).map(|(current, old)| count_new(current, old)).sum()
+    current_placement
+        .iter()
+        .zip(&old_placement)
+        .map(|(current_placement, old_placement)| {
+            count_new_replicas(current_placement, old_placement)
+        })
+        .sum()
 }
 
 /// Finds a negative-cost cycle with Bellman-Ford, or returns `None`. The cycle's first node is
@@ -125,10 +136,10 @@ fn negative_cycle(edges: &[Vec<(i32, usize)>]) -> Option<Vec<usize>> {
         last_relaxed?;
     }
     // Following enough predecessors from the last relaxed node leads onto the cycle.
-    let mut on_cycle = last_relaxed?;
-    (0..edges.len()).for_each(|_| on_cycle = predecessors[on_cycle]);
-    let mut cycle = vec![on_cycle, predecessors[on_cycle]];
-    while cycle[cycle.len() - 1] != on_cycle {
+    let mut cycle_node = last_relaxed?;
+    (0..edges.len()).for_each(|_| cycle_node = predecessors[cycle_node]);
+    let mut cycle = vec![cycle_node, predecessors[cycle_node]];
+    while cycle[cycle.len() - 1] != cycle_node {
         cycle.push(predecessors[cycle[cycle.len() - 1]]);
     }
     cycle.reverse();

@@ -79,7 +79,7 @@ fn evaluate_outcomes(
 }
 
 fn evaluate_with_flags(
-    stored: Option<&StoredIdentity>,
+    stored_identity: Option<&StoredIdentity>,
     (is_serving, is_standalone): (bool, bool),
     outcomes: &QueryOutcomes,
 ) -> AdmissionDecision {
@@ -87,7 +87,7 @@ fn evaluate_with_flags(
     let check = AdmissionCheck {
         identity: &identity,
         process: process(1, false, 10),
-        stored,
+        stored_identity,
         is_forked: false,
         is_standalone,
         tombstone_grace_us: HOUR_US,
@@ -141,29 +141,31 @@ fn running_node_keeps_its_name() {
         cluster,
         ..report_from_b(None)
     };
-    let in_use = MembershipFault::NameInUse { address: "10.0.0.9:1".into() };
+    let name_in_use_fault = MembershipFault::NameInUse { address: "10.0.0.9:1".into() };
     let evaluate_against = |report, is_serving| {
         let mut outcomes = outcomes_from(initial_reports.clone());
         outcomes.extend(outcomes_from(vec![("10.0.0.9:1", report)]));
         evaluate_outcomes(Some(&stored_identity()), is_serving, &outcomes)
     };
     let local_cluster = Some(ClusterId(7));
-    let rejected = AdmissionDecision::Reject(in_use.clone());
+    let reject_decision = AdmissionDecision::Reject(name_in_use_fault.clone());
     assert_eq!(
         evaluate_against(name_holder(Some(process(9, true, 99)), local_cluster), false),
-        rejected
+        reject_decision
     );
-    // A 0.1 node reports only its name.
-    assert_eq!(evaluate_against(name_holder(None, None), false), rejected);
-    // If both are running, the one with a moved directory or the later start withdraws. An unmoved
-    // node does not withdraw for a 0.1 node.
+    // A same-named node running kinfold 0.1 also causes rejection, although it reports only its
+    // name.
+    assert_eq!(evaluate_against(name_holder(None, None), false), reject_decision);
+    // If two same-named nodes are both running, the one with a moved data directory or the later
+    // start withdraws. A node whose directory was not moved never withdraws in favour of a kinfold
+    // 0.1 node.
     assert_eq!(
         evaluate_against(name_holder(Some(process(9, true, 0)), local_cluster), true),
         START_UP_TO_DATE
     );
     assert_eq!(
         evaluate_against(name_holder(Some(process(9, false, 0)), local_cluster), true),
-        rejected
+        reject_decision
     );
     assert_eq!(evaluate_against(name_holder(None, None), true), START_UP_TO_DATE);
     // There is no conflict if the report comes from this process under another address, or from
@@ -177,20 +179,22 @@ fn running_node_keeps_its_name() {
         evaluate_against(name_holder(Some(process(9, false, 0)), peer_cluster), false),
         START_UP_TO_DATE
     );
-    // Peers see the name's holder as up, but it does not respond, so this node waits.
+    // This node waits if the other process with its name does not respond but peers still see that
+    // process as up.
     let mut outcomes = outcomes_from(initial_reports);
     outcomes.insert("10.0.0.9:1".into(), QueryOutcome::NoResponse);
     assert_eq!(
         evaluate_outcomes(Some(&stored_identity()), false, &outcomes),
-        AdmissionDecision::Wait(in_use)
+        AdmissionDecision::Wait(name_in_use_fault)
     );
 }
 
 #[test]
 fn stale_directory_is_detected_from_peer_reports() {
     let reports_with = |member| vec![("10.0.0.2:1", report_from_b(Some(member)))];
-    let mut recent = stored_identity();
-    recent.lease = recent.lease.map(|lease| HeartbeatLease { alive_us: HOUR_US, ..lease });
+    let mut recent_identity = stored_identity();
+    recent_identity.lease =
+        recent_identity.lease.map(|lease| HeartbeatLease { alive_us: HOUR_US, ..lease });
     for (member, expected) in [
         (member_report(5, 100), START_UP_TO_DATE),
         (member_report(5, 101), START_STALE),
@@ -200,10 +204,14 @@ fn stale_directory_is_detected_from_peer_reports() {
         // A 0.1 peer does not report incarnations.
         (MemberReport { born: 0, ..member_report(0, 0) }, START_UP_TO_DATE),
     ] {
-        assert_eq!(evaluate(&recent, reports_with(member.clone())), expected, "{member:?}");
+        assert_eq!(
+            evaluate(&recent_identity, reports_with(member.clone())),
+            expected,
+            "{member:?}"
+        );
     }
-    // A directory from 0.1 has no lease, so only a later incarnation shows that it is stale, and
-    // its age is unknown.
+    // A data directory from kinfold 0.1 has no heartbeat lease, so it counts as stale only if a
+    // peer reports a later incarnation.
     let without_lease = StoredIdentity { lease: None, ..stored_identity() };
     assert_eq!(evaluate(&without_lease, reports_with(member_report(5, 1_000))), START_UP_TO_DATE);
     assert_eq!(evaluate(&without_lease, reports_with(member_report(6, 0))), START_STALE);
@@ -211,19 +219,20 @@ fn stale_directory_is_detected_from_peer_reports() {
 
 #[test]
 fn copy_older_than_tombstone_grace_is_discarded_only_if_rebuildable() {
-    let mut old = stored_identity();
-    old.lease = old.lease.map(|lease| HeartbeatLease { alive_us: 59_999_999, ..lease });
+    let mut outdated_identity = stored_identity();
+    outdated_identity.lease =
+        outdated_identity.lease.map(|lease| HeartbeatLease { alive_us: 59_999_999, ..lease });
     let staleness_us = HOUR_US + 1;
     let newer_report = report_from_b(Some(member_report(6, 0)));
-    let others = vec![("10.0.0.2:1", newer_report.clone())];
+    let peer_reports = vec![("10.0.0.2:1", newer_report.clone())];
     assert_eq!(
-        evaluate(&old, others.clone()),
+        evaluate(&outdated_identity, peer_reports.clone()),
         AdmissionDecision::DiscardAndRebuild { staleness_us }
     );
     let cannot_rebuild = PeerReport { name: "c".into(), could_refill: false, ..newer_report };
-    let others = [others, vec![("10.0.0.3:1", cannot_rebuild)]].concat();
-    let wait = AdmissionDecision::Wait(MembershipFault::DataDirTooOld { hours: 1 });
-    assert_eq!(evaluate(&old, others), wait);
+    let peer_reports = [peer_reports, vec![("10.0.0.3:1", cannot_rebuild)]].concat();
+    let wait_decision = AdmissionDecision::Wait(MembershipFault::DataDirTooOld { hours: 1 });
+    assert_eq!(evaluate(&outdated_identity, peer_reports), wait_decision);
 }
 
 #[test]
@@ -241,13 +250,13 @@ fn one_of_two_mutually_seeded_single_node_clusters_survives() {
         };
         evaluate(&single_node(local_cluster), vec![("10.0.0.2:1", report)])
     };
-    let joins = |peer_cluster| AdmissionDecision::Join {
+    let join_decision = |peer_cluster| AdmissionDecision::Join {
         address: "10.0.0.2:1".into(),
         peer_cluster: ClusterId(peer_cluster),
     };
     assert_eq!(evaluate_pair(7, 8, &[OWN_ADDRESS]), START_UP_TO_DATE);
-    assert_eq!(evaluate_pair(8, 7, &[OWN_ADDRESS]), joins(7));
-    assert_eq!(evaluate_pair(7, 8, &[]), joins(8));
+    assert_eq!(evaluate_pair(8, 7, &[OWN_ADDRESS]), join_decision(7));
+    assert_eq!(evaluate_pair(7, 8, &[]), join_decision(8));
     // A cluster with several members never joins another.
     let report = PeerReport { cluster: Some(ClusterId(8)), ..report_from_b(None) };
     assert_eq!(
@@ -257,10 +266,10 @@ fn one_of_two_mutually_seeded_single_node_clusters_survives() {
     // If the other cluster lists this node at its address, the data directory belongs to the wrong
     // cluster.
     let expected = PeerReport { known: Some(member_report(3, 3)), ..report };
-    let wait = evaluate(&stored_identity(), vec![("10.0.0.2:1", expected)]);
+    let wait_decision = evaluate(&stored_identity(), vec![("10.0.0.2:1", expected)]);
     assert!(
-        matches!(wait, AdmissionDecision::Wait(MembershipFault::ClusterIdMismatch { .. })),
-        "{wait:?}"
+        matches!(wait_decision, AdmissionDecision::Wait(MembershipFault::ClusterIdMismatch { .. })),
+        "{wait_decision:?}"
     );
 }
 
@@ -275,25 +284,25 @@ fn forks_with_same_name_get_same_cluster_id() {
 #[test]
 fn lease_is_renewed_before_it_expires() {
     let lease_at = |incarnation, heartbeat| HeartbeatLease { incarnation, heartbeat, alive_us: 1 };
-    let first =
+    let first_lease =
         HeartbeatLease::renew_if_due(None, 1_000, lease_at(5, 0)).expect("the first lease is due");
-    assert_eq!(first, lease_at(5, 4));
-    assert_eq!(HeartbeatLease::renew_if_due(Some(first), 1_000, lease_at(5, 2)), None);
+    assert_eq!(first_lease, lease_at(5, 4));
+    assert_eq!(HeartbeatLease::renew_if_due(Some(first_lease), 1_000, lease_at(5, 2)), None);
     assert_eq!(
-        HeartbeatLease::renew_if_due(Some(first), 1_000, lease_at(5, 3)),
+        HeartbeatLease::renew_if_due(Some(first_lease), 1_000, lease_at(5, 3)),
         Some(lease_at(5, 7))
     );
     assert_eq!(
-        HeartbeatLease::renew_if_due(Some(first), 1_000, lease_at(6, 0)),
+        HeartbeatLease::renew_if_due(Some(first_lease), 1_000, lease_at(6, 0)),
         Some(lease_at(6, 4))
     );
     // With a short interval, a lease covers more heartbeats, so that a slow disk can keep up.
     assert_eq!(HeartbeatLease::renew_if_due(None, 100, lease_at(5, 0)), Some(lease_at(5, 20)));
     assert!(HeartbeatLease::for_shutdown(lease_at(5, 0)).heartbeat > 1_000);
     // Unknown fields from a later release are ignored, and a corrupt lease counts as absent.
-    assert_eq!(HeartbeatLease::from_bytes(&first.to_bytes()), Some(first));
+    assert_eq!(HeartbeatLease::from_bytes(&first_lease.to_bytes()), Some(first_lease));
     let with_extra_field = br#"{"incarnation":5,"heartbeat":4,"alive_us":1,"mood":"fine"}"#;
-    assert_eq!(HeartbeatLease::from_bytes(with_extra_field), Some(first));
+    assert_eq!(HeartbeatLease::from_bytes(with_extra_field), Some(first_lease));
     assert_eq!(HeartbeatLease::from_bytes(b"{"), None);
 }
 
@@ -310,16 +319,22 @@ fn standalone_cluster_never_joins_another() {
         evaluate_with_flags(Some(&single_node), (is_serving, is_standalone), &outcomes)
     };
     // A node that booted before its seeds joins their cluster.
-    let joins = evaluate(false, false, seed_outcomes(&[]));
-    assert!(matches!(joins, AdmissionDecision::Join { peer_cluster, .. } if peer_cluster == other));
-    // A standalone node whose seeds are in another cluster (staging pointed at production) reports
-    // a fault.
-    let waits = evaluate(false, true, seed_outcomes(&[]));
+    let join_decision = evaluate(false, false, seed_outcomes(&[]));
     assert!(
-        matches!(waits, AdmissionDecision::Wait(MembershipFault::StandaloneClusterConflict { .. })),
-        "{waits:?}"
+        matches!(join_decision, AdmissionDecision::Join { peer_cluster, .. } if peer_cluster == other)
     );
-    // The node proceeds if it is already running, or if the other node would join it.
+    // A standalone node reports a fault if its seeds are in another cluster (for example, a staging
+    // node configured with production seeds).
+    let wait_decision = evaluate(false, true, seed_outcomes(&[]));
+    assert!(
+        matches!(
+            wait_decision,
+            AdmissionDecision::Wait(MembershipFault::StandaloneClusterConflict { .. })
+        ),
+        "{wait_decision:?}"
+    );
+    // The standalone node proceeds if it is already running, or if the seed would join the
+    // standalone node's cluster.
     assert_eq!(evaluate(true, true, seed_outcomes(&[])), START_UP_TO_DATE);
     assert_eq!(evaluate(false, true, seed_outcomes(&[OWN_ADDRESS])), START_UP_TO_DATE);
 }

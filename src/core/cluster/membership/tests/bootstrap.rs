@@ -43,8 +43,9 @@ fn three_seeds_converge_in_any_start_order() {
             assert_eq!(network.node(name).layout().expect("in a cluster").nodes().len(), 3);
         }
         // Only the first seed reports that it bootstrapped, even after the others have joined.
-        let bootstrapped = THREE_NODES.map(|name| network.node(name).has_bootstrapped());
-        assert_eq!(bootstrapped, [true, false, false], "{starts:?}");
+        let has_bootstrapped_by_node =
+            THREE_NODES.map(|name| network.node(name).has_bootstrapped());
+        assert_eq!(has_bootstrapped_by_node, [true, false, false], "{starts:?}");
         // The cluster is stable: the layout does not change again, and all nodes stay members.
         let version = network.node("a").layout().expect("in a cluster").version();
         network.run_until(converged_ms + 10_000);
@@ -141,7 +142,7 @@ fn crash_during_bootstrap_creates_no_second_cluster() {
         network.run_until(crash_ms);
         network.stop("a");
         network.run_until(crash_ms + 100);
-        // Node b, which may have learned of the cluster, is down while a restarts.
+        // Keep node `b`, which may have learned of the cluster, down while node `a` restarts.
         network.stop("b");
         network.start("a");
         network.run_until(crash_ms + 3_000);
@@ -173,10 +174,10 @@ fn conflicting_seed_orders_form_one_cluster() {
 fn bootstrap_node_reports_unresponsive_seeds() {
     let mut network = TestCluster::new(1, NetworkFaults::default());
     network.add_all(&THREE_NODES, &THREE_NODES);
-    for (started, unresponsive_count) in [(1, 2), (2, 1), (3, 0)] {
-        network.start(THREE_NODES[started - 1]);
+    for (started_count, unresponsive_count) in [(1, 2), (2, 1), (3, 0)] {
+        network.start(THREE_NODES[started_count - 1]);
         let until_ms = network.now_ms() + 20_000;
-        assert!(network.run_until_converged(&THREE_NODES[..started], until_ms).is_some());
+        assert!(network.run_until_converged(&THREE_NODES[..started_count], until_ms).is_some());
         assert_eq!(network.node("a").unresponsive_seeds().len(), unresponsive_count);
     }
 }

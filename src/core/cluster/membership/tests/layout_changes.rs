@@ -15,7 +15,7 @@ const CHECK_INTERVAL_MS: u64 = 5;
 #[derive(Default)]
 struct InvariantChecker {
     /// Every (node name, layout version, digest) that was reported as synced.
-    synced: BTreeSet<(String, u64, u128)>,
+    synced_layouts: BTreeSet<(String, u64, u128)>,
     /// Each node's latest read layout version, by name and join incarnation.
     read_versions: BTreeMap<(String, u64), u64>,
 }
@@ -25,7 +25,8 @@ fn write_layout_ids(node: &Membership) -> impl Iterator<Item = (u64, u128)> + '_
     node.history.iter().map(|entry| entry.id)
 }
 
-/// Returns whether the node is up or leaving by its own entry, and no running node has removed it.
+/// Returns whether the node considers itself `Up` or `Leaving`, and no running node has marked it
+/// as removed.
 fn is_serving(network: &TestCluster, name: &str) -> bool {
     let node = network.node(name);
     let me = node.me();
@@ -42,40 +43,40 @@ fn is_serving(network: &TestCluster, name: &str) -> bool {
 
 impl InvariantChecker {
     fn check_invariants(&mut self, network: &TestCluster) {
-        let running = network.running_nodes();
-        for name in &running {
+        let running_nodes = network.running_nodes();
+        for name in &running_nodes {
             let (node, name) = (network.node(name), name.clone());
             for (version, digest) in write_layout_ids(node) {
                 if node.me().has_synced((version, digest)) {
-                    self.synced.insert((name.clone(), version, digest));
+                    self.synced_layouts.insert((name.clone(), version, digest));
                 }
             }
         }
-        let serving: Vec<&String> =
-            running.iter().filter(|name| is_serving(network, name)).collect();
+        let serving_nodes: Vec<&String> =
+            running_nodes.iter().filter(|name| is_serving(network, name)).collect();
         // Check only ready nodes: a restarted or paused node sends no requests until it has caught
         // up.
         let is_ready = |name: &&&String| network.node(name).is_ready(network.now_ms()).is_ok();
-        for reader in serving.iter().filter(is_ready) {
+        for reader in serving_nodes.iter().filter(is_ready) {
             let node = network.node(reader);
             let version = node.read_layout().expect("a read layout").version();
-            let mut retained = write_layout_ids(node);
-            let read_layout = retained
+            let mut retained_layouts = write_layout_ids(node);
+            let read_layout = retained_layouts
                 .find(|layout_id| layout_id.0 == version)
                 .expect("the read layout is retained");
             let node_key = ((*reader).clone(), node.me().join_incarnation);
-            let before = self.read_versions.insert(node_key, read_layout.0).unwrap_or(0);
+            let previous_version = self.read_versions.insert(node_key, read_layout.0).unwrap_or(0);
             assert!(
-                read_layout.0 >= before,
+                read_layout.0 >= previous_version,
                 "{reader} regressed to an older read layout\n{}",
                 network.describe()
             );
-            for other in &serving {
+            for other in &serving_nodes {
                 let sync_claim = ((*other).clone(), read_layout.0, read_layout.1);
                 // A node that is not in the layout has nothing to sync.
                 let layout_nodes = node.read_layout().expect("a read layout").nodes();
                 assert!(
-                    self.synced.contains(&sync_claim)
+                    self.synced_layouts.contains(&sync_claim)
                         || !layout_nodes.contains(&NodeId::from_name(other)),
                     "{reader} reads from {read_layout:?}, to which {other} was never synced\n{}",
                     network.describe()
@@ -89,7 +90,7 @@ impl InvariantChecker {
                 );
             }
         }
-        for name in &running {
+        for name in &running_nodes {
             assert!(network.node(name).write_layouts().count() <= MAX_LAYOUTS);
         }
     }
@@ -147,7 +148,7 @@ fn run_until_marked_down(network: &mut TestCluster, name: &str) {
 #[test]
 fn joining_node_gets_writes_immediately_and_reads_after_sync() {
     let (mut network, mut checker) = three_node_cluster(1);
-    let before = network.node("a").layout().expect("in a cluster").version();
+    let previous_version = network.node("a").layout().expect("in a cluster").version();
     network.set_transfer_duration(5_000);
     network.add("d", &THREE_NODES);
     network.start("d");
@@ -155,15 +156,15 @@ fn joining_node_gets_writes_immediately_and_reads_after_sync() {
     for name in ["a", "b", "c", "d"] {
         let node = network.node(name);
         let write_versions: Vec<u64> = node.write_layouts().map(Layout::version).collect();
-        assert_eq!(write_versions, [before + 1, before], "{name}");
-        assert_eq!(node.read_layout().map(Layout::version), Some(before), "{name}");
+        assert_eq!(write_versions, [previous_version + 1, previous_version], "{name}");
+        assert_eq!(node.read_layout().map(Layout::version), Some(previous_version), "{name}");
     }
     let d = network.node("d");
     assert_eq!(d.me().status, MemberStatus::Joining);
     assert_eq!(d.is_ready(network.now_ms()), Err(NotReadyReason::Joining));
     checker.run_until_converged(&mut network, &["a", "b", "c", "d"], 6_000);
     assert_eq!(network.node("d").is_ready(network.now_ms()), Ok(()));
-    assert_eq!(network.node("a").layout().expect("in a cluster").version(), before + 1);
+    assert_eq!(network.node("a").layout().expect("in a cluster").version(), previous_version + 1);
 }
 
 #[test]
@@ -234,7 +235,7 @@ fn assert_rejoins_only_after_wipe(network: &mut TestCluster, name: &str, others:
         network.stop(name);
     }
     let version = |network: &TestCluster| network.node("a").layout().expect("a layout").version();
-    let before = version(network);
+    let previous_version = version(network);
     for _ in 0..3 {
         network.start(name);
         let now_ms = network.now_ms();
@@ -246,7 +247,7 @@ fn assert_rejoins_only_after_wipe(network: &mut TestCluster, name: &str, others:
             let entry = network.node(other).member(NodeId::from_name(name)).expect("remembered");
             assert_eq!(entry.status, MemberStatus::Removed);
         }
-        assert_eq!(version(network), before);
+        assert_eq!(version(network), previous_version);
         network.stop(name);
     }
     network.wipe(name);
@@ -318,7 +319,7 @@ fn invalid_leave_and_remove_requests_are_rejected() {
 #[test]
 fn wiped_or_restored_node_serves_no_reads_until_rebuilt() {
     let (mut network, mut checker) = three_node_cluster(7);
-    let old = network.disk("b");
+    let old_disk = network.disk("b");
     checker.run(&mut network, 100);
     for wipe in [true, false] {
         // Two restarts raise the node's incarnation above the one on its old disk.
@@ -332,7 +333,7 @@ fn wiped_or_restored_node_serves_no_reads_until_rebuilt() {
         if wipe {
             network.wipe("b")
         } else {
-            network.restore("b", old.clone())
+            network.restore("b", old_disk.clone())
         }
         network.start("b");
         network.run_until(network.now_ms() + 3_000);
@@ -351,7 +352,7 @@ fn dead_member_blocks_layout_changes_at_limit_until_removed() {
     let (mut network, mut checker) = three_node_cluster(8);
     network.stop("c");
     run_until_marked_down(&mut network, "c");
-    let before = network.node("a").layout().expect("a layout").version();
+    let previous_version = network.node("a").layout().expect("a layout").version();
     let mut names = vec!["a".to_owned(), "b".to_owned()];
     for number in 0..MAX_LAYOUTS + 2 {
         let name = format!("new-{number}");
@@ -363,8 +364,8 @@ fn dead_member_blocks_layout_changes_at_limit_until_removed() {
     let a = network.node("a");
     assert_eq!(a.write_layouts().count(), MAX_LAYOUTS);
     let newest = a.layout().expect("a layout").version();
-    assert_eq!(newest, before + MAX_LAYOUTS as u64 - 1, "proposals stop at the limit");
-    assert_eq!(a.read_layout().map(Layout::version), Some(before), "c has not seen any");
+    assert_eq!(newest, previous_version + MAX_LAYOUTS as u64 - 1, "proposals stop at the limit");
+    assert_eq!(a.read_layout().map(Layout::version), Some(previous_version), "c has not seen any");
     assert_eq!(network.remove("a", "c"), Ok(()));
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     checker.run_until_converged(&mut network, &names, 20_000);
@@ -377,12 +378,13 @@ fn sync_of_losing_layout_is_retracted() {
         weight_milli: 1_000,
         zone: "z".into(),
     };
-    let initial = Layout::bootstrap(32, 3, candidate("a"));
-    let mut proposals = ["b", "c"].map(|name| initial.next(&[candidate("a"), candidate(name)]));
+    let initial_layout = Layout::bootstrap(32, 3, candidate("a"));
+    let mut proposals =
+        ["b", "c"].map(|name| initial_layout.next(&[candidate("a"), candidate(name)]));
     proposals.sort_by_key(Layout::digest);
     let [loser, winner] = proposals;
     let mut node = network::standalone_membership("a");
-    node.add_layout(initial);
+    node.add_layout(initial_layout);
     node.mark_newest_synced();
     node.advance_layouts();
     assert_eq!(node.me().layout_read, 0, "announced only once durable");
@@ -392,7 +394,8 @@ fn sync_of_losing_layout_is_retracted() {
     assert_eq!((node.me().layout_synced, node.me().layout_read), (2, 1));
     node.add_layout(winner.clone());
     assert_eq!((node.me().layout_synced, node.me().layout_read), (1, 1));
-    // A late transfer for the losing layout must not count for the winning one.
+    // A sync that completes for the superseded layout must not count for the competing layout that
+    // replaced it.
     node.on_synced(2, loser.digest());
     assert_eq!(node.me().layout_synced, 1);
     node.on_synced(2, winner.digest());
@@ -406,10 +409,10 @@ fn peer_synced_to_losing_layout_does_not_count_for_winner() {
         weight_milli: 1_000,
         zone: "z".into(),
     };
-    let initial = Layout::bootstrap(32, 3, candidate("a"));
-    let winner = initial.next(&[candidate("a"), candidate("b")]);
+    let initial_layout = Layout::bootstrap(32, 3, candidate("a"));
+    let winner = initial_layout.next(&[candidate("a"), candidate("b")]);
     let mut node = network::standalone_membership("a");
-    node.add_layout(initial);
+    node.add_layout(initial_layout);
     node.mark_newest_synced();
     node.add_layout(winner.clone());
     node.on_synced(2, winner.digest());

@@ -153,9 +153,9 @@ impl TestCluster {
     }
 
     pub fn reconfigure(&mut self, name: &str, address: &str, seeds: &[&str]) {
-        let mut changed = identity(name, seeds);
-        changed.address = address.into();
-        self.host(name).identity = changed;
+        let mut new_identity = identity(name, seeds);
+        new_identity.address = address.into();
+        self.host(name).identity = new_identity;
     }
 
     pub fn set_node_id(&mut self, name: &str, node: NodeId) {
@@ -193,8 +193,8 @@ impl TestCluster {
 
     /// Returns the names of the running nodes.
     pub fn running_nodes(&self) -> Vec<String> {
-        let running = self.hosts.iter().filter(|(_, host)| host.membership.is_some());
-        running.map(|(name, _)| name.clone()).collect()
+        let running_hosts = self.hosts.iter().filter(|(_, host)| host.membership.is_some());
+        running_hosts.map(|(name, _)| name.clone()).collect()
     }
 
     pub fn set_weight(&mut self, name: &str, weight_milli: u32) {
@@ -214,8 +214,8 @@ impl TestCluster {
         });
         let membership =
             Membership::new(host.identity.clone(), GossipTiming::default(), record, round_seed);
-        // `Membership::new` requires persisting before the first tick. Another node's disk must not
-        // be overwritten.
+        // Persist the record before the first tick, as `Membership::new` requires. Skip this after
+        // a fatal fault, since the disk may belong to another node.
         if membership.fatal_fault.is_none() {
             host.disk = Some(encode(&membership.to_record()));
         }
@@ -316,7 +316,7 @@ impl TestCluster {
     /// Returns whether the nodes agree on the cluster, layout, catalog and each other's entries,
     /// and all with nonzero weight are in the layout.
     pub fn has_converged(&self, names: &[&str]) -> bool {
-        let first = self.node(names[0]);
+        let first_node = self.node(names[0]);
         let state_id = |node: &Membership| {
             let layout = node.layout()?;
             Some((
@@ -333,7 +333,7 @@ impl TestCluster {
             });
             is_placed
                 && state_id(node).is_some()
-                && state_id(node) == state_id(first)
+                && state_id(node) == state_id(first_node)
                 && names.iter().all(|other| {
                     let other = self.node(other).me();
                     node.member(other.node).is_some_and(|member| {

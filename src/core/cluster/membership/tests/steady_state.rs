@@ -97,9 +97,9 @@ fn one_skewed_clock_does_not_affect_cluster_time() {
     };
     THREE_NODES.iter().for_each(|name| network.start(name));
     network.run_until(20_000);
-    let true_us = network.now("a").wall_us;
+    let true_time_us = network.now("a").wall_us;
     for name in THREE_NODES {
-        let error_us = cluster_time_us(&network, name).abs_diff(true_us);
+        let error_us = cluster_time_us(&network, name).abs_diff(true_time_us);
         assert!(error_us < 10_000, "{name} is {error_us} us off");
     }
     THREE_NODES.iter().for_each(|name| network.stop(name));
@@ -116,9 +116,10 @@ fn idle_gossip_traffic_is_small() {
     network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     let now_ms = network.now_ms();
     network.run_until(now_ms + 5_000);
-    let before = network.traffic();
+    let traffic_before = network.traffic();
     network.run_until(now_ms + 65_000);
-    let (messages, bytes) = (network.traffic().0 - before.0, network.traffic().1 - before.1);
+    let (messages, bytes) =
+        (network.traffic().0 - traffic_before.0, network.traffic().1 - traffic_before.1);
     // Each node sends two messages a second, and no probes.
     assert!(messages <= 3 * 60 * 3, "{messages}");
     assert!(bytes / messages <= 200, "{} bytes each", bytes / messages);

@@ -8,10 +8,10 @@ use crate::format::{FIRST_VERSION, NEWEST, samples};
 fn encode_frames(messages: &[Message]) -> BytesMut {
     let mut buffer = BytesMut::new();
     for message in messages {
-        let before = buffer.len();
+        let previous_len = buffer.len();
         encode(message, NEWEST, &mut buffer).expect("the samples are small");
-        assert_eq!(buffer.len() - before, frame_bytes(message));
-        assert!(buffer.len() - before <= max_frame_bytes(message));
+        assert_eq!(buffer.len() - previous_len, frame_bytes(message));
+        assert!(buffer.len() - previous_len <= max_frame_bytes(message));
     }
     buffer
 }
@@ -72,9 +72,9 @@ fn timestamp_frame_applies_to_next_message() {
     assert_eq!(decoded, [None, Some(7)].into_iter().zip(expected).collect::<Vec<_>>());
     assert_eq!(decoder.take_sent_ms(), Some(u32::MAX));
     assert!(decoder.is_between_frames());
-    let stamp = stream.split_off(stream.len() - HEADER_BYTES);
+    let timestamp_frame = stream.split_off(stream.len() - HEADER_BYTES);
     for bit in 0..64 {
-        let mut corrupted = stamp.clone();
+        let mut corrupted = timestamp_frame.clone();
         corrupted[bit / 8] ^= 1 << (bit % 8);
         let decoded = decode_one(&corrupted, NEWEST);
         // With its top bit cleared, a timestamp frame parses as the header of an ordinary frame.
@@ -94,12 +94,12 @@ fn oversized_message_leaves_buffer_unchanged() {
     assert_eq!(buffer, before);
     // The largest module that fits, after 38 bytes for the variant, digest, option tag and
     // four-byte length.
-    let largest = samples::module(MAX_FRAME_BYTES - 38);
-    encode(&largest, NEWEST, &mut buffer).expect("fits to the byte");
+    let largest_message = samples::module(MAX_FRAME_BYTES - 38);
+    encode(&largest_message, NEWEST, &mut buffer).expect("fits to the byte");
     assert_eq!(buffer.len(), before.len() + HEADER_BYTES + MAX_FRAME_BYTES, "this is the largest");
     let (decoded, result) = decode_in_chunks(&buffer, &[READ_RESERVE_BYTES]);
     assert_eq!(result, Ok(()));
-    assert_eq!(decoded.last(), Some(&largest));
+    assert_eq!(decoded.last(), Some(&largest_message));
 }
 
 #[test]
@@ -159,11 +159,12 @@ fn unknown_message_is_skipped_without_closing_stream() {
 
 #[test]
 fn message_too_new_for_peer_is_not_encoded() {
-    let newer = Message::UnsupportedMessage { id: MessageId(1), kind: 99, reason: "".into() };
+    let too_new_message =
+        Message::UnsupportedMessage { id: MessageId(1), kind: 99, reason: "".into() };
     let mut buffer = encode_frames(&[samples::probe(1)]);
     let before = buffer.clone();
-    let rejected = encode(&newer, FIRST_VERSION, &mut buffer);
-    assert_eq!(rejected, Err(FrameError::TooNew(RequiresNewerFormat { since: 4 })));
+    let encode_result = encode(&too_new_message, FIRST_VERSION, &mut buffer);
+    assert_eq!(encode_result, Err(FrameError::TooNew(RequiresNewerFormat { since: 4 })));
     assert_eq!(buffer, before);
 }
 

@@ -33,6 +33,9 @@ pub fn messages(id: MessageId) -> [Message; 3] {
             })
             .into(),
         },
-        super::forward(id.0, crate::message::ItemOperation::Restore { set: expiring_set() }),
+        super::forward_message(
+            id.0,
+            crate::message::ItemOperation::Restore { set: expiring_set() },
+        ),
     ]
 }

@@ -8,7 +8,7 @@ use kinfold_cluster::catalog::{
     ModuleKind, TableDefinition,
 };
 
-use super::{context, forward, forward_response, key, module_info};
+use super::{context, forward_message, forward_response, key, module_info};
 use crate::changes;
 use crate::editing::DocumentEdit;
 use crate::message::{ItemOperation, Message, MessageId, Rejection, Response};
@@ -43,8 +43,8 @@ fn catalog() -> Catalog {
     let mut catalog = Catalog::default();
     for (at_us, change) in (1_000_000..).zip(changes) {
         let node_name = Arc::from("a");
-        let applied = catalog.apply(&change, &ChangeOrigin { at_us, node_name });
-        applied.expect("a valid change");
+        let apply_result = catalog.apply(&change, &ChangeOrigin { at_us, node_name });
+        apply_result.expect("a valid change");
     }
     catalog
 }
@@ -61,7 +61,7 @@ pub fn messages() -> Vec<Message> {
     let rejections =
         [Rejection::ValueRejected("why".into()), Rejection::KeyReused, Rejection::MergeTimedOut];
     let mut messages = vec![
-        forward(1, ItemOperation::Edit(edit)),
+        forward_message(1, ItemOperation::Edit(edit)),
         Message::PeerRequest {
             id,
             request: PeerRequest::Changes(changes::ChangeLogRequest::Poll(key().table())).into(),

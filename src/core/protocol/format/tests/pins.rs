@@ -59,13 +59,17 @@ fn rows() -> Vec<(&'static str, Row)> {
             #[cfg(feature = "next-release")]
             next_release: None,
         };
-    let plain = client_write(Context::new(), Some(b"value"), "text/plain");
-    let (single, written) = plan_write(Row::default(), &plain, &mint_params("a", 1_000));
-    let context = written.delta.context().clone();
-    let (deleted, _) =
-        plan_write(single.clone(), &client_write(context, None, ""), &mint_params("a", 2_000));
-    let (other, _) = plan_write(Row::default(), &plain, &mint_params("b", 3_000));
-    let mut siblings = deleted.clone();
+    let plain_write = client_write(Context::new(), Some(b"value"), "text/plain");
+    let (single_value_row, write_result) =
+        plan_write(Row::default(), &plain_write, &mint_params("a", 1_000));
+    let context = write_result.delta.context().clone();
+    let (deleted_row, _) = plan_write(
+        single_value_row.clone(),
+        &client_write(context, None, ""),
+        &mint_params("a", 2_000),
+    );
+    let (other, _) = plan_write(Row::default(), &plain_write, &mint_params("b", 3_000));
+    let mut siblings = deleted_row.clone();
     siblings.set.sync(&other.set);
     let merged_value = Some(Bytes::from_static(b"made"));
     let (merged, _) = plan_merge(
@@ -77,8 +81,8 @@ fn rows() -> Vec<(&'static str, Row)> {
     );
     vec![
         ("empty", Row::default()),
-        ("written", single),
-        ("deleted", deleted),
+        ("written", single_value_row),
+        ("deleted", deleted_row),
         ("siblings", siblings),
         ("folded", merged),
     ]
@@ -93,7 +97,8 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     let mut lines = Vec::new();
     let mut messages: Vec<_> = (0..).zip(samples::all_message_kinds()).collect();
     if version >= 5 {
-        // Numbered separately, so that either list can grow.
+        // Number the messages added in release 0.3 from 500, so that adding other samples does not
+        // renumber them.
         messages.extend((500..).zip(samples::release_0_3::messages()));
     }
     for (index, message) in &messages {
@@ -107,15 +112,15 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         let name = text.split([' ', '(']).next().unwrap_or_default();
         lines.push((format!("frame {index} {name}"), hex(&frame)));
     }
-    let persisted = samples::persisted_membership();
+    let persisted_membership = samples::persisted_membership();
     let mut record = vec![u8::try_from(version).expect("the version fits in a byte")];
     record.extend(
-        crate::format::encode(&persisted, version)
+        crate::format::encode(&persisted_membership, version)
             .expect("the sample is representable in this version"),
     );
     lines.push(("record".into(), hex(&record)));
     if version > FIRST_VERSION {
-        let digests = persisted.catalog.entry_digests();
+        let digests = persisted_membership.catalog.entry_digests();
         lines.push(("parts".into(), format!("{digests:x?}")));
         let keys = crate::format::encode(&samples::access_keys(), version)
             .expect("this version supports access keys");
@@ -136,7 +141,7 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         let token = token::encode_for_read(&key, row.set.context());
         lines.push((format!("token {name}"), token));
     }
-    let tables = persisted.catalog.tables();
+    let tables = persisted_membership.catalog.tables();
     let tables: BTreeMap<String, TableDefinition> =
         tables.map(|(name, definition)| (name.to_string(), definition.clone())).collect();
     let file = record::write_config_tables(&tables);
@@ -146,12 +151,13 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
             &Some(crate::format::definition::TableDefinitionV3::from(definition)),
             FIRST_VERSION,
         );
-        let order = Digest::of(&value.expect("the sample is representable in this version"));
-        lines.push((format!("order {name}"), order.to_string()));
+        let tie_break_digest =
+            Digest::of(&value.expect("the sample is representable in this version"));
+        lines.push((format!("order {name}"), tie_break_digest.to_string()));
     }
-    let digest = persisted.catalog.legacy_digest();
+    let digest = persisted_membership.catalog.legacy_digest();
     lines.push(("catalog".into(), format!("{digest:016x}")));
-    let digest = persisted.layouts[0].digest();
+    let digest = persisted_membership.layouts[0].digest();
     lines.push(("layout".into(), format!("{digest:032x}")));
     lines.push(("node".into(), NodeId::from_name("a").to_string()));
     let position = RingPosition::from_key("carts", b"alice");
@@ -159,8 +165,8 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     lines
 }
 
-/// Returns the first two words of a sample's name, which identify it. The message name that follows
-/// is informational and may change.
+/// Returns a sample's stable id: the first two words of the sample's name. Any further words are
+/// informational and may change.
 fn sample_id(name: &str) -> String {
     let words: Vec<&str> = name.split(' ').take(2).collect();
     words.join(" ")
@@ -194,19 +200,19 @@ fn versions() -> std::ops::RangeInclusive<u32> {
 #[test]
 fn encodings_match_golden_files() {
     for version in versions() {
-        let pinned = load_golden_file(version);
+        let golden_encodings = load_golden_file(version);
         let lines = encode_samples(version);
         for (name, encoded) in &lines {
             assert_eq!(
                 Some(encoded),
-                pinned.get(&sample_id(name)),
+                golden_encodings.get(&sample_id(name)),
                 "{name} differs from its encoding in format version {version}, so no node of \
                  that release could read it. Give the change a version of its own: raise \
                  format::NEWEST and mark what is new with `since` (src/core/causality/format/mod.rs says how). Only \
                  while no release has version {version}: {REGENERATE_ENV}=1 cargo test -p kinfold-protocol format"
             );
         }
-        assert_eq!(lines.len(), pinned.len(), "a sample of version {version} is missing");
+        assert_eq!(lines.len(), golden_encodings.len(), "a sample of version {version} is missing");
     }
 }
 

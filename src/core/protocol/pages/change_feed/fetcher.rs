@@ -30,9 +30,9 @@ const FETCH_TIMEOUT_MS: u64 = 20_000;
 struct PendingFetch {
     node: NodeId,
     request: ChangeLogRead,
-    message: MessageId,
+    message_id: MessageId,
     /// The waiting consumers. The first one started the fetch.
-    consumers: Vec<u64>,
+    consumer_ids: Vec<u64>,
     started_ms: u64,
     due_ms: u64,
 }
@@ -40,9 +40,10 @@ struct PendingFetch {
 /// Coalesces and throttles change log reads.
 #[derive(Default)]
 pub(super) struct ChangeFetcher {
-    in_flight: BTreeMap<u64, PendingFetch>,
-    /// Fetch ids by request [`fingerprint`].
-    by_fingerprint: BTreeMap<u64, u64>,
+    in_flight_fetches: BTreeMap<u64, PendingFetch>,
+    /// The ids of in-flight fetches, indexed by the [`fingerprint`] of their request, so that
+    /// identical requests can share a fetch.
+    fetch_ids_by_fingerprint: BTreeMap<u64, u64>,
     queue: VecDeque<u64>,
     /// A decaying maximum of recent response sizes.
     expected_response_bytes: usize,
@@ -57,8 +58,8 @@ fn fingerprint(node: NodeId, request: &ChangeLogRead) -> u64 {
 }
 
 impl PendingFetch {
-    /// Returns whether this fetch also satisfies `request`. False if that consumer subscribed
-    /// earlier or has a lower limit.
+    /// Returns whether this fetch also satisfies `request`. False if `request` has an earlier
+    /// subscription time or a lower item limit than this fetch.
     fn can_serve(&self, node: NodeId, request: &ChangeLogRead) -> bool {
         let is_same_query = self.node == node
             && self.request.table == request.table
@@ -74,60 +75,72 @@ impl PendingFetch {
 impl ChangeFetcher {
     /// Starts a fetch for a consumer, or joins an equivalent one. At the in-flight limit, queues
     /// the consumer until [`Self::next_queued`] returns it.
-    pub fn fetch(&mut self, io: &mut Io<'_>, consumer: u64, node: NodeId, request: ChangeLogRead) {
+    pub fn fetch(
+        &mut self,
+        io: &mut Io<'_>,
+        consumer_id: u64,
+        node: NodeId,
+        request: ChangeLogRead,
+    ) {
         let fingerprint = fingerprint(node, &request);
-        let other = self.by_fingerprint.get(&fingerprint).copied();
-        if let Some(fetch) = other.and_then(|other| self.in_flight.get_mut(&other))
+        let existing_fetch_id = self.fetch_ids_by_fingerprint.get(&fingerprint).copied();
+        if let Some(fetch) = existing_fetch_id
+            .and_then(|existing_fetch_id| self.in_flight_fetches.get_mut(&existing_fetch_id))
             && fetch.can_serve(node, &request)
         {
-            return fetch.consumers.push(consumer);
+            return fetch.consumer_ids.push(consumer_id);
         }
-        let in_flight_bytes = self.in_flight.len().saturating_mul(self.expected_response_bytes);
-        if !self.in_flight.is_empty() && in_flight_bytes >= MAX_IN_FLIGHT_BYTES {
-            return self.queue.push_back(consumer);
+        let in_flight_bytes =
+            self.in_flight_fetches.len().saturating_mul(self.expected_response_bytes);
+        if !self.in_flight_fetches.is_empty() && in_flight_bytes >= MAX_IN_FLIGHT_BYTES {
+            return self.queue.push_back(consumer_id);
         }
         let fetch_id = io.next_id();
         let read = changes::ChangeLogRequest::Read(request.clone());
-        let message = io.send_request(node, ChangeLogCaller::Consumers(fetch_id), read);
+        let message_id = io.send_request(node, ChangeLogCaller::Consumers(fetch_id), read);
         let started_ms = io.now.monotonic_ms;
         let fetch = PendingFetch {
             node,
             request,
-            message,
-            consumers: vec![consumer],
+            message_id,
+            consumer_ids: vec![consumer_id],
             started_ms,
             due_ms: started_ms + PROBE_INTERVAL_MS,
         };
-        self.in_flight.insert(fetch_id, fetch);
-        self.by_fingerprint.insert(fingerprint, fetch_id);
+        self.in_flight_fetches.insert(fetch_id, fetch);
+        self.fetch_ids_by_fingerprint.insert(fingerprint, fetch_id);
     }
 
-    /// Removes a finished or failed fetch whose response had `bytes` bytes. Returns its consumers,
-    /// initiator first, and the subscription time that it used, or `None` if the id is unknown.
+    /// Removes a finished or failed fetch and updates the response size estimate. Returns the
+    /// fetch's consumer ids (initiator first) and subscription time, or `None` if `fetch_id` is
+    /// unknown.
     pub fn complete(&mut self, fetch_id: u64, bytes: usize) -> Option<(Vec<u64>, u64)> {
-        let fetch = self.in_flight.remove(&fetch_id)?;
+        let fetch = self.in_flight_fetches.remove(&fetch_id)?;
         let fingerprint = fingerprint(fetch.node, &fetch.request);
-        if self.by_fingerprint.get(&fingerprint) == Some(&fetch_id) {
-            self.by_fingerprint.remove(&fingerprint);
+        if self.fetch_ids_by_fingerprint.get(&fingerprint) == Some(&fetch_id) {
+            self.fetch_ids_by_fingerprint.remove(&fingerprint);
         }
-        // Raise the estimate at once and halve it gradually, since large items tend to cluster.
+        // Raise the response size estimate immediately, but lower it by at most half per response,
+        // since large items tend to cluster.
         self.expected_response_bytes = bytes.max(self.expected_response_bytes / 2);
-        Some((fetch.consumers, fetch.request.subscribed_at_us))
+        Some((fetch.consumer_ids, fetch.request.subscribed_at_us))
     }
 
     /// Dequeues the next consumer. Returns `None` if the queue is empty or the in-flight limit is
     /// reached.
     pub fn next_queued(&mut self) -> Option<u64> {
-        let in_flight_bytes = self.in_flight.len().saturating_mul(self.expected_response_bytes);
-        let has_capacity = self.in_flight.is_empty() || in_flight_bytes < MAX_IN_FLIGHT_BYTES;
+        let in_flight_bytes =
+            self.in_flight_fetches.len().saturating_mul(self.expected_response_bytes);
+        let has_capacity =
+            self.in_flight_fetches.is_empty() || in_flight_bytes < MAX_IN_FLIGHT_BYTES;
         if has_capacity { self.queue.pop_front() } else { None }
     }
 
     /// Probes slow primaries, and returns the id and target node of each fetch that has timed out.
     pub fn check_timeouts(&mut self, io: &mut Io<'_>) -> Vec<(u64, NodeId)> {
         let now_ms = io.now.monotonic_ms;
-        let mut overdue = Vec::new();
-        for (fetch_id, fetch) in &mut self.in_flight {
+        let mut overdue_fetches = Vec::new();
+        for (fetch_id, fetch) in &mut self.in_flight_fetches {
             if now_ms < fetch.due_ms {
                 continue;
             }
@@ -139,12 +152,12 @@ impl ChangeFetcher {
                 io.queue_event(InternalEvent::PeerTimedOut(node));
                 continue;
             }
-            if io.take_pending_rpc(fetch.message).is_some() {
+            if io.take_pending_rpc(fetch.message_id).is_some() {
                 io.queue_event(InternalEvent::PeerTimedOut(node));
             }
-            overdue.push((*fetch_id, node));
+            overdue_fetches.push((*fetch_id, node));
         }
-        overdue
+        overdue_fetches
     }
 }
 
@@ -184,7 +197,7 @@ mod tests {
                 }
                 _ => None,
             });
-        let fetch_ids = messages.map(|(_, pending)| match pending {
+        let fetch_ids = messages.map(|(_, pending_rpc)| match pending_rpc {
             PendingRpc::PeerRequest(rpc::RpcCaller::Changes(ChangeLogCaller::Consumers(
                 fetch_id,
             ))) => fetch_id,
@@ -204,9 +217,12 @@ mod tests {
         fetcher.fetch(&mut test_node.io(), 3, me, request_after(5, 50));
         fetcher.fetch(&mut test_node.io(), 4, me, request_after(6, 100));
         let fetch_ids = take_fetch_ids(&mut test_node);
-        let consumers: Vec<_> =
+        let consumer_ids: Vec<_> =
             fetch_ids.iter().map(|fetch_id| fetcher.complete(*fetch_id, 9)).collect();
-        assert_eq!(consumers, [Some((vec![1, 2], 100)), Some((vec![3], 50)), Some((vec![4], 100))]);
+        assert_eq!(
+            consumer_ids,
+            [Some((vec![1, 2], 100)), Some((vec![3], 50)), Some((vec![4], 100))]
+        );
     }
 
     #[test]
@@ -232,31 +248,31 @@ mod tests {
         let (mut test_node, mut fetcher) = (TestNode::new(), ChangeFetcher::default());
         let me = test_node.node_state.me;
         fetcher.fetch(&mut test_node.io(), 0, me, request_after(0, 0));
-        let first = take_fetch_ids(&mut test_node)[0];
-        assert!(fetcher.complete(first, 38 << 20).is_some());
-        for consumer in 1..=3 {
-            fetcher.fetch(&mut test_node.io(), consumer, me, request_after(consumer, 0));
+        let first_fetch_id = take_fetch_ids(&mut test_node)[0];
+        assert!(fetcher.complete(first_fetch_id, 38 << 20).is_some());
+        for consumer_id in 1..=3 {
+            fetcher.fetch(&mut test_node.io(), consumer_id, me, request_after(consumer_id, 0));
         }
-        let mut served = Vec::new();
+        let mut served_consumers = Vec::new();
         while let [fetch_id] = take_fetch_ids(&mut test_node)[..] {
             assert_eq!(fetcher.next_queued(), None, "a large fetch is in flight");
-            let (consumers, _) =
+            let (consumer_ids, _) =
                 fetcher.complete(fetch_id, 38 << 20).expect("the fetch is pending");
-            served.extend(consumers);
-            while let Some(consumer) = fetcher.next_queued() {
-                fetcher.fetch(&mut test_node.io(), consumer, me, request_after(consumer, 0));
+            served_consumers.extend(consumer_ids);
+            while let Some(consumer_id) = fetcher.next_queued() {
+                fetcher.fetch(&mut test_node.io(), consumer_id, me, request_after(consumer_id, 0));
             }
         }
-        assert_eq!(served, [1, 2, 3]);
+        assert_eq!(served_consumers, [1, 2, 3]);
         // Fetches run concurrently again once responses are small.
-        for consumer in 4..30 {
-            fetcher.fetch(&mut test_node.io(), consumer, me, request_after(consumer, 0));
+        for consumer_id in 4..30 {
+            fetcher.fetch(&mut test_node.io(), consumer_id, me, request_after(consumer_id, 0));
             take_fetch_ids(&mut test_node).into_iter().for_each(|fetch_id| {
                 fetcher.complete(fetch_id, 100);
             });
         }
-        for consumer in 30..40 {
-            fetcher.fetch(&mut test_node.io(), consumer, me, request_after(consumer, 0));
+        for consumer_id in 30..40 {
+            fetcher.fetch(&mut test_node.io(), consumer_id, me, request_after(consumer_id, 0));
         }
         assert_eq!(take_fetch_ids(&mut test_node).len(), 10);
     }

@@ -24,9 +24,11 @@ fn scan_response(names: &[&str], done: bool) -> ScanResponse {
 }
 
 /// Creates a scan of a partition whose primaries are the first three of five nodes.
-fn new_scan(r: usize, strict: bool, down: &[u64]) -> QuorumRangeRead {
-    let preference: Vec<NodeId> = (1..=5).map(NodeId).collect();
-    QuorumRangeRead::new(&preference, 3, r, strict, LOCAL_NODE, |node| !down.contains(&node.0))
+fn new_scan(r: usize, strict_quorum: bool, down_nodes: &[u64]) -> QuorumRangeRead {
+    let preference_list: Vec<NodeId> = (1..=5).map(NodeId).collect();
+    QuorumRangeRead::new(&preference_list, 3, r, strict_quorum, LOCAL_NODE, |node| {
+        !down_nodes.contains(&node.0)
+    })
 }
 
 fn nodes(numbers: &[u64]) -> Vec<NodeId> {

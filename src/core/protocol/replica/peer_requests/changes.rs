@@ -51,7 +51,7 @@ impl PeerRequestHandler {
         }
         self.pending_scans += 1;
         let request = StoreRequest::ReadChanges {
-            class: io.cluster.replication_class_of(query.table),
+            replication_factor: io.cluster.replication_factor_of(query.table),
             params: query,
             max_bytes: MAX_RESPONSE_BYTES,
         };

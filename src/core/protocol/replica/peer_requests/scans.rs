@@ -30,7 +30,8 @@ impl PeerRequestHandler {
     ) {
         let partition = scan_request.partition;
         let rejection = if !io.cluster.has_complete_replica(partition) {
-            // The partition is being rebuilt, so a row not copied yet would be reported as absent.
+            // Reject scans of a partition that is being rebuilt: a row not copied yet would be
+            // reported as absent.
             Some(Rejection::NotReady("the replica does not hold its data yet".to_owned()))
         } else if self.pending_scans >= MAX_PENDING_SCANS && sender.0 != io.me {
             Some(Rejection::Overloaded)

@@ -23,7 +23,7 @@ fn deferred_requests_count_toward_pending_limit() {
         handler.on_request(&mut node.io(), &trees, from, pull, NO_PENDING_WORK);
     }
     assert_eq!(handler.len(), MAX_PENDING_REQUESTS);
-    assert!(!handler.deferred.is_empty());
+    assert!(!handler.deferred_requests.is_empty());
 }
 
 #[test]

@@ -26,15 +26,16 @@ type IndexUpdate = (u64, usize, u8, bool);
 struct State {
     /// The value of each item, which is also the group that holds its index entry.
     items: [Option<usize>; 2],
-    writes: u64,
-    faults: u8,
+    write_count: u64,
+    fault_count: u8,
     outbox: BTreeSet<IndexUpdate>,
     /// The leader's delivery pass, and the sequence number of the last record that it has read.
     pass: Option<(DeliveryPass, u64)>,
     in_flight: Option<IndexUpdate>,
     /// Every update ever sent. Each may be delivered at any time, any number of times.
     network: BTreeSet<IndexUpdate>,
-    /// The watermark and the indexed items of each destination group.
+    /// For each destination group, the sequence number of the last applied update and the items in
+    /// its index.
     groups: [(u64, BTreeSet<u8>); 2],
 }
 
@@ -59,14 +60,14 @@ fn outbox_record((sequence, _, item, is_insert): IndexUpdate) -> OutboxRecord {
 
 impl State {
     fn write(&mut self, item: u8, value: Option<usize>) {
-        self.writes += 1;
+        self.write_count += 1;
         let old = std::mem::replace(&mut self.items[usize::from(item)], value);
-        let sequence = 2 * self.writes;
+        let sequence = 2 * self.write_count;
         self.outbox.extend(old.map(|to| (sequence, to, item, false)));
         self.outbox.extend(value.map(|to| (sequence + 1, to, item, true)));
     }
 
-    fn read(&mut self) {
+    fn read_outbox_page(&mut self) {
         let (mut pass, after) = self.pass.take().unwrap_or_default();
         let Some(next) = self.outbox.iter().find(|update| update.0 > after).copied() else {
             return;
@@ -121,24 +122,24 @@ impl Model for OutboxModel {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        for item in (0..2).filter(|_| state.writes < MAX_WRITES) {
+        for item in (0..2).filter(|_| state.write_count < MAX_WRITES) {
             let values = [None, Some(0), Some(1)].into_iter();
             let new_values = values.filter(|value| *value != state.items[usize::from(item)]);
             actions.extend(new_values.map(|value| Action::Write(item, value)));
         }
         actions.extend(state.network.iter().copied().map(Action::Deliver));
         actions.push(state.in_flight.map_or(Action::ReadPage, |_| Action::Acknowledge));
-        if state.faults < MAX_FAULTS && state.in_flight.is_some() {
+        if state.fault_count < MAX_FAULTS && state.in_flight.is_some() {
             actions.extend([Action::Timeout, Action::ChangeLeader]);
         }
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = state.clone();
-        next.faults += u8::from(matches!(action, Action::Timeout | Action::ChangeLeader));
+        next.fault_count += u8::from(matches!(action, Action::Timeout | Action::ChangeLeader));
         let mut apply_action = || match action {
             Action::Write(item, value) => next.write(item, value),
-            Action::ReadPage => next.read(),
+            Action::ReadPage => next.read_outbox_page(),
             Action::Deliver(update) => next.deliver(update),
             Action::Acknowledge => next.finish_delivery(true),
             Action::Timeout => next.finish_delivery(false),
@@ -157,7 +158,9 @@ impl Model for OutboxModel {
                 !state.outbox.is_empty() || state.is_index_consistent()
             }),
             Property::sometimes("the outbox drains after all faults", |_, state: &State| {
-                state.outbox.is_empty() && state.writes == MAX_WRITES && state.faults == MAX_FAULTS
+                state.outbox.is_empty()
+                    && state.write_count == MAX_WRITES
+                    && state.fault_count == MAX_FAULTS
             }),
         ]
     }

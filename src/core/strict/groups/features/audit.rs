@@ -29,13 +29,13 @@ use crate::storage::{SnapshotCursor, SnapshotPage, StrictStoreRequest};
 /// The interval between audited pages, in milliseconds. Each member reads and sends the page, which
 /// should be negligible next to client traffic.
 const AUDIT_INTERVAL_MS: u64 = 10_000;
-/// The time that members get to apply the chosen entry, and again to send their page, in
-/// milliseconds. Covers a heartbeat and a store commit, with a margin.
+/// The time that replicas get to apply the log entry at which rows are compared, and again to send
+/// their rows, in milliseconds. Covers a heartbeat and a store commit, with a margin.
 const AUDIT_STEP_DELAY_MS: u64 = 400;
 /// The audit runs only if the node has committed a write within this many milliseconds.
 const RECENT_WRITE_WINDOW_MS: u64 = 200;
-/// The size limit of the changed keys tracked for one page. If it is exceeded, the page is left for
-/// a later pass.
+/// The size limit of the concurrently written item keys that are tracked while one page of rows is
+/// compared. Above the limit, the page is left for a later pass.
 const MAX_CHANGED_KEY_BYTES: usize = 1 << 20;
 
 /// A follower's node and the key of a row on which it differs from the leader.
@@ -47,10 +47,11 @@ pub(crate) struct ReplicaAudit {
     /// The group being audited, and the key after which its next page starts.
     cursor: (Partition, Option<ItemKey>),
     due_ms: u64,
-    /// The interval between pages. Tests shorten it.
+    /// The interval between comparisons of two pages of rows, in milliseconds. Tests use a shorter
+    /// interval.
     pub interval_ms: u64,
     /// The mismatches from the previous read of this page, which a second read must confirm.
-    unconfirmed: BTreeSet<RowMismatch>,
+    unconfirmed_mismatches: BTreeSet<RowMismatch>,
     /// The number of mismatches reported so far.
     mismatch_count: u64,
 }
@@ -61,7 +62,7 @@ impl Default for ReplicaAudit {
             cursor: (Partition(0), None),
             due_ms: 0,
             interval_ms: AUDIT_INTERVAL_MS,
-            unconfirmed: BTreeSet::new(),
+            unconfirmed_mismatches: BTreeSet::new(),
             mismatch_count: 0,
         }
     }
@@ -101,8 +102,8 @@ impl PageComparison {
             Command::DropTable(dropped) => &dropped.keys[..],
             _ => &[],
         };
-        let written = entry.command.writes().iter().map(|write| &write.key);
-        for key in written.chain(dropped) {
+        let written_keys = entry.command.writes().iter().map(|write| &write.key);
+        for key in written_keys.chain(dropped) {
             if self.changed_keys.insert(key.clone()) {
                 self.changed_bytes += key.as_bytes().len();
             }
@@ -114,22 +115,24 @@ impl PageComparison {
     fn find_mismatches(&self, me: NodeId) -> Option<(BTreeSet<RowMismatch>, Option<ItemKey>)> {
         let is_complete = self.changed_bytes <= MAX_CHANGED_KEY_BYTES;
         let local_page = self.pages.get(&me).filter(|_| is_complete)?;
-        let end = self.pages.values().filter_map(resume_key).min();
-        let is_comparable =
-            |key: &ItemKey| end.is_none_or(|end| key <= end) && !self.changed_keys.contains(key);
+        let page_end_key = self.pages.values().filter_map(resume_key).min();
+        let is_comparable = |key: &ItemKey| {
+            page_end_key.is_none_or(|page_end_key| key <= page_end_key)
+                && !self.changed_keys.contains(key)
+        };
         let mut differences = BTreeSet::new();
         for (node, page) in &self.pages {
             for (one, other) in [(local_page, page), (page, local_page)] {
-                let mismatched = one.items.iter().filter(|(key, item)| {
+                let mismatched_items = one.items.iter().filter(|(key, item)| {
                     let position =
                         other.items.binary_search_by(|(other_key, _)| other_key.cmp(key));
                     is_comparable(key)
                         && !position.is_ok_and(|position| other.items[position].1 == *item)
                 });
-                differences.extend(mismatched.map(|(key, _)| (*node, key.clone())));
+                differences.extend(mismatched_items.map(|(key, _)| (*node, key.clone())));
             }
         }
-        Some((differences, end.cloned()))
+        Some((differences, page_end_key.cloned()))
     }
 
     /// Requests the page after this key from every live full replica, including the local one.
@@ -150,7 +153,7 @@ impl PageComparison {
                     from: from.clone(),
                     applied: self.log_index,
                 };
-                ctx.message(member.node, group, request);
+                ctx.send_snapshot_message(member.node, group, request);
             }
         }
         let read =
@@ -207,18 +210,20 @@ impl ReplicaAudit {
         ctx: &mut GroupContext,
         groups: &mut BTreeMap<Partition, RaftGroup>,
     ) {
-        let current = self.cursor.0;
-        let later = groups.range(current..);
-        let earlier = groups.range((Bound::Unbounded, Bound::Excluded(current)));
-        let led_partition = later.chain(earlier).find(|(_, group)| group.core.is_leader);
+        let cursor_partition = self.cursor.0;
+        let groups_from_cursor = groups.range(cursor_partition..);
+        let groups_before_cursor =
+            groups.range((Bound::Unbounded, Bound::Excluded(cursor_partition)));
+        let led_partition =
+            groups_from_cursor.chain(groups_before_cursor).find(|(_, group)| group.core.is_leader);
         let led_partition = led_partition.map(|(partition, _)| *partition);
         self.due_ms = ctx.now_ms() + AUDIT_STEP_DELAY_MS;
         let Some(group) = led_partition.and_then(|partition| groups.get_mut(&partition)) else {
             return;
         };
-        if group.core.id != current {
+        if group.core.id != cursor_partition {
             self.cursor = (group.core.id, None);
-            self.unconfirmed.clear();
+            self.unconfirmed_mismatches.clear();
         }
         group.audit_comparison = Some(Box::new(PageComparison {
             log_index: group.core.commit_index,
@@ -233,17 +238,19 @@ impl ReplicaAudit {
     /// again.
     fn end_comparison(&mut self, ctx: &mut GroupContext, comparison: &PageComparison) {
         let partition = self.cursor.0;
-        let (differences, end) = comparison.find_mismatches(ctx.me.node).unwrap_or_default();
-        let unconfirmed = std::mem::take(&mut self.unconfirmed);
-        if unconfirmed.is_empty() && !differences.is_empty() {
-            // A single mismatch may be transient: the member may be deleting its rows, or have
-            // repaired one with a newer item.
-            self.unconfirmed = differences;
+        let (differences, page_end_key) =
+            comparison.find_mismatches(ctx.me.node).unwrap_or_default();
+        let unconfirmed_mismatches = std::mem::take(&mut self.unconfirmed_mismatches);
+        if unconfirmed_mismatches.is_empty() && !differences.is_empty() {
+            // Compare the page again before reporting: a single mismatch may be transient, for
+            // example while a member deletes its rows or repairs a row from a later write.
+            self.unconfirmed_mismatches = differences;
             return;
         }
-        let confirmed: Vec<&RowMismatch> = differences.intersection(&unconfirmed).collect();
-        self.mismatch_count += confirmed.len() as u64;
-        for node_mismatches in confirmed.chunk_by(|one, other| one.0 == other.0) {
+        let confirmed_mismatches: Vec<&RowMismatch> =
+            differences.intersection(&unconfirmed_mismatches).collect();
+        self.mismatch_count += confirmed_mismatches.len() as u64;
+        for node_mismatches in confirmed_mismatches.chunk_by(|one, other| one.0 == other.0) {
             let (node, key) = node_mismatches[0];
             ctx.log_fault(format!(
                 "replicas of strict items differ: in partition {}, node {node} has {} rows that \
@@ -253,7 +260,7 @@ impl ReplicaAudit {
                 node_mismatches.len()
             ));
         }
-        self.cursor = match end {
+        self.cursor = match page_end_key {
             Some(key) => (partition, Some(key)),
             None => (Partition(partition.0.wrapping_add(1)), None),
         };

@@ -69,12 +69,12 @@ fn start_tracking_changes(
     let Some(index) = core.propose(ctx.now_ms(), command) else {
         return core.park(ctx, pending);
     };
-    let ready = PendingResponse {
+    let pending_response = PendingResponse {
         sender: pending.sender,
         response: empty_response(core.overlay.version(index)),
         is_logged: false,
     };
-    core.respond_after(ctx, index, 0, ready);
+    core.respond_after(ctx, index, 0, pending_response);
 }
 
 /// Extends a batch from the store with committed changes that the store may not have applied
@@ -83,13 +83,13 @@ pub(super) fn merge_overlay_changes(
     core: &GroupCore,
     table: TableId,
     query: &ChangeQuery,
-    stored: ChangeBatch,
+    stored_batch: ChangeBatch,
 ) -> ChangeBatch {
-    let mut batch = stored;
+    let mut batch = stored_batch;
     // An item that has changed again is reported only at its latest change.
     let is_latest = |change: &ChangedItem| {
-        let newest = core.overlay.last_change_version(&change.key, core.commit_index);
-        newest.is_none_or(|newest| newest <= change.version)
+        let latest_version = core.overlay.last_change_version(&change.key, core.commit_index);
+        latest_version.is_none_or(|latest_version| latest_version <= change.version)
     };
     // Skip write intents. Resolving an intent produces another change record.
     let has_no_intent = |change: &ChangedItem| match &change.new_state {
@@ -102,9 +102,9 @@ pub(super) fn merge_overlay_changes(
     }
     let mut bytes: usize = batch.changes.iter().map(ChangedItem::size_bytes).sum();
     for (version, write) in core.overlay.writes_after(batch.cursor) {
-        let newest = core.overlay.last_change_version(&write.key, core.commit_index);
+        let latest_version = core.overlay.last_change_version(&write.key, core.commit_index);
         let new_state = core.overlay.item(&write.key, core.commit_index);
-        let Some((_, new_state)) = new_state.filter(|_| newest == Some(version)) else {
+        let Some((_, new_state)) = new_state.filter(|_| latest_version == Some(version)) else {
             continue;
         };
         let has_intent = new_state.as_ref().is_some_and(is_intent);

@@ -16,14 +16,14 @@ pub(crate) struct Coordinators {
     running: BTreeMap<u64, RunningCoordinator>,
     last_id: u64,
     /// The ids of the coordinators that are recovering abandoned transactions, by transaction.
-    recovering: BTreeMap<StrictRequestId, u64>,
+    recovery_ids: BTreeMap<StrictRequestId, u64>,
 }
 
 #[derive(Debug)]
 struct RunningCoordinator {
     coordinator: Coordinator,
     /// The id of the client's request, or `None` for a recovery coordinator.
-    client: Option<u64>,
+    client_id: Option<u64>,
     recovered_txn: Option<StrictRequestId>,
 }
 
@@ -35,7 +35,7 @@ impl Coordinators {
     fn insert(&mut self, running: RunningCoordinator) -> u64 {
         self.last_id += 1;
         if let Some(txn_id) = running.recovered_txn {
-            self.recovering.insert(txn_id, self.last_id);
+            self.recovery_ids.insert(txn_id, self.last_id);
         }
         self.running.insert(self.last_id, running);
         self.last_id
@@ -44,7 +44,7 @@ impl Coordinators {
 
 impl RaftGroups {
     /// Starts a coordinator for a client's transaction.
-    pub(crate) fn start_transaction(&mut self, client: u64, request: Request, timeout_ms: u64) {
+    pub(crate) fn start_transaction(&mut self, client_id: u64, request: Request, timeout_ms: u64) {
         let RequestKind::Transact(transaction) = request.kind else {
             return;
         };
@@ -55,7 +55,7 @@ impl RaftGroups {
             Coordinator::begin(*transaction, attempt, timeout_ms, &mut env, &mut actions);
         let coordinator_id = self.coordinators.insert(RunningCoordinator {
             coordinator,
-            client: Some(client),
+            client_id: Some(client_id),
             recovered_txn: None,
         });
         self.execute_coordinator_actions(coordinator_id, actions);
@@ -64,7 +64,7 @@ impl RaftGroups {
     /// Starts a coordinator that resolves the intents of an abandoned committed transaction, unless
     /// one is running.
     fn recover_transaction(&mut self, txn: TransactionAttempt, decision: TransactionRecord) {
-        if self.coordinators.recovering.contains_key(&txn.request_id) {
+        if self.coordinators.recovery_ids.contains_key(&txn.request_id) {
             return;
         }
         let mut actions = Vec::new();
@@ -72,7 +72,7 @@ impl RaftGroups {
             Coordinator::recover(txn, decision, &mut coordinator_env(&mut self.ctx), &mut actions);
         let coordinator_id = self.coordinators.insert(RunningCoordinator {
             coordinator,
-            client: None,
+            client_id: None,
             recovered_txn: Some(txn.request_id),
         });
         self.execute_coordinator_actions(coordinator_id, actions);
@@ -87,16 +87,16 @@ impl RaftGroups {
         let Some(running) = self.coordinators.running.get_mut(&coordinator_id) else {
             return;
         };
-        let client = running.client;
+        let client_id = running.client_id;
         if running.coordinator.is_finished() {
             let recovered_txn = running.recovered_txn;
             self.coordinators.running.remove(&coordinator_id);
-            recovered_txn.map(|txn_id| self.coordinators.recovering.remove(&txn_id));
+            recovered_txn.map(|txn_id| self.coordinators.recovery_ids.remove(&txn_id));
         }
         for action in actions {
             match action {
                 CoordinatorAction::Respond(response) => {
-                    let respond = client
+                    let respond = client_id
                         .map(|client_request_id| Effect::Respond { client_request_id, response });
                     self.ctx.effects.extend(respond);
                 }
@@ -127,16 +127,16 @@ impl RaftGroups {
 
     /// Runs the timers of all coordinators.
     pub(crate) fn tick_coordinators(&mut self) {
-        let mut due = Vec::new();
+        let mut pending_actions = Vec::new();
         for (coordinator_id, running) in &mut self.coordinators.running {
             let mut actions = Vec::new();
             let mut env = coordinator_env(&mut self.ctx);
             running.coordinator.tick(&mut env, &mut actions);
             if !actions.is_empty() || running.coordinator.is_finished() {
-                due.push((*coordinator_id, actions));
+                pending_actions.push((*coordinator_id, actions));
             }
         }
-        for (coordinator_id, actions) in due {
+        for (coordinator_id, actions) in pending_actions {
             self.execute_coordinator_actions(coordinator_id, actions);
         }
     }
@@ -163,10 +163,11 @@ impl RaftGroups {
                     self.on_coordinator_response(coordinator_id, step_id, response)
                 }
                 RequestOrigin::Internal(job) => {
-                    if let Some(Job::InternalRequest(group, internal)) = self.ctx.jobs.remove(&job)
+                    if let Some(Job::InternalRequest(group, internal_request)) =
+                        self.ctx.jobs.remove(&job)
                     {
                         self.with_group(group, |group, ctx| {
-                            group.on_internal_response(ctx, internal, response)
+                            group.on_internal_response(ctx, internal_request, response)
                         });
                     }
                 }

@@ -30,23 +30,25 @@ const MAX_DERIVED_ROW_BYTES: usize = 8 << 20;
 /// The history and index definitions that a leader has proposed.
 #[derive(Debug, Default)]
 pub(crate) struct PendingDerivations {
-    /// The derivations that this leader has proposed. They override those in the group's state.
-    proposed: ActiveDerivations,
+    /// The history and index definitions that this leader has proposed, which override the
+    /// committed definitions.
+    proposed_derivations: ActiveDerivations,
 }
 
 impl PendingDerivations {
-    /// Returns the derivation that applies to the next write of a table, if it has one.
+    /// Returns the history and index definitions that apply to the next write of a table, or `None`
+    /// if the table has none.
     pub fn derivation<'a>(
         &'a self,
         core: &'a GroupCore,
         table: TableId,
     ) -> Option<&'a Arc<ActiveDerivation>> {
-        let proposed = self.proposed.get(&table);
-        proposed.or_else(|| core.state.derivations.get(&table))
+        let proposed_derivations = self.proposed_derivations.get(&table);
+        proposed_derivations.or_else(|| core.state.derivations.get(&table))
     }
 
-    /// Proposes this node's derivation of a table if it is newer than the group's. Returns false if
-    /// the proposal is rejected because of backpressure.
+    /// Proposes this node's history and index definitions of a table if their revision is higher
+    /// than the Raft group's. Returns false if backpressure prevents the proposal.
     pub(crate) fn sync(
         &mut self,
         core: &mut GroupCore,
@@ -63,22 +65,23 @@ impl PendingDerivations {
         if is_up_to_date || purge.is_dropped(core, table) {
             return true;
         }
-        let active = ActiveDerivation::replacing(current, latest.clone());
-        self.propose_derivation(core, ctx, active)
+        let active_derivation = ActiveDerivation::replacing(current, latest.clone());
+        self.propose_derivation(core, ctx, active_derivation)
     }
 
     fn propose_derivation(
         &mut self,
         core: &mut GroupCore,
         ctx: &GroupContext,
-        active: ActiveDerivation,
+        active_derivation: ActiveDerivation,
     ) -> bool {
-        let (table, active) = (active.derivation.table, Arc::new(active));
-        let command = Command::SetDerivation(active.clone());
+        let (table, active_derivation) =
+            (active_derivation.derivation.table, Arc::new(active_derivation));
+        let command = Command::SetDerivation(active_derivation.clone());
         if core.propose(ctx.now_ms(), command).is_none() {
             return false;
         }
-        self.proposed.insert(table, active);
+        self.proposed_derivations.insert(table, active_derivation);
         true
     }
 
@@ -93,8 +96,8 @@ impl PendingDerivations {
         write: &Write,
         before: Option<&Item>,
     ) -> Result<Vec<Arc<Write>>, Rejection> {
-        let active = self.derivation(core, write.key.table());
-        if active.is_none() && !matches!(kind, RequestKind::IndexTask(_)) {
+        let active_derivation = self.derivation(core, write.key.table());
+        if active_derivation.is_none() && !matches!(kind, RequestKind::IndexTask(_)) {
             return Ok(Vec::new());
         }
         let version = core.next_version();
@@ -103,20 +106,20 @@ impl PendingDerivations {
             RequestKind::IndexTask(task) => Some(&**task),
             _ => None,
         };
-        match (task, active) {
+        match (task, active_derivation) {
             (Some(IndexTask::DeliverOutbox { records, .. }), _) => {
                 rows.apply_outbox_records(before, records, |entry| {
                     !purge.is_dropped(core, entry.table())
                 });
             }
-            (Some(IndexTask::RepairEntry { index, stale_entry }), Some(active)) => {
-                if let Some(index) = active.derivation.index(*index) {
+            (Some(IndexTask::RepairEntry { index, stale_entry }), Some(active_derivation)) => {
+                if let Some(index) = active_derivation.derivation.index(*index) {
                     rows.repair_entry(index, &write.key, before, stale_entry.as_ref());
                 }
             }
-            (_, Some(active)) => {
+            (_, Some(active_derivation)) => {
                 let source = SourceWrite { write, version, before, transaction: None };
-                rows.derive(&active.derivation, source)?;
+                rows.derive(&active_derivation.derivation, source)?;
             }
             (_, None) => {}
         }
@@ -134,10 +137,10 @@ impl PendingDerivations {
         writes: &[Arc<Write>],
         previous_items: &[Option<Item>],
     ) -> Option<Vec<Arc<Write>>> {
-        let first = core.next_version().0;
-        let mut rows = DerivedRows::new(Version(first + writes.len() as u64), ctx.time_us);
-        for ((write, before), version) in writes.iter().zip(previous_items).zip(first..) {
-            let Some(active) = self.derivation(core, write.key.table()) else {
+        let first_version = core.next_version().0;
+        let mut rows = DerivedRows::new(Version(first_version + writes.len() as u64), ctx.time_us);
+        for ((write, before), version) in writes.iter().zip(previous_items).zip(first_version..) {
+            let Some(active_derivation) = self.derivation(core, write.key.table()) else {
                 continue;
             };
             let source = SourceWrite {
@@ -146,7 +149,7 @@ impl PendingDerivations {
                 before: before.as_ref(),
                 transaction: Some(transaction),
             };
-            rows.derive(&active.derivation, source).ok()?;
+            rows.derive(&active_derivation.derivation, source).ok()?;
         }
         let bytes = rows.writes.iter().map(|row| row.change.value_bytes());
         (bytes.sum::<usize>() <= MAX_DERIVED_ROW_BYTES).then_some(rows.writes)
@@ -160,13 +163,13 @@ impl PendingDerivations {
         table: TableId,
         index: Option<KeyPrefix>,
     ) -> bool {
-        let (Some(active), Some(index)) = (self.derivation(core, table), index) else {
+        let (Some(active_derivation), Some(index)) = (self.derivation(core, table), index) else {
             return true;
         };
-        let mut active = ActiveDerivation::clone(active);
-        let is_newly_built =
-            active.derivation.index(index).is_some() && active.built_indexes.insert(index);
-        !is_newly_built || self.propose_derivation(core, ctx, active)
+        let mut active_derivation = ActiveDerivation::clone(active_derivation);
+        let is_newly_built = active_derivation.derivation.index(index).is_some()
+            && active_derivation.built_indexes.insert(index);
+        !is_newly_built || self.propose_derivation(core, ctx, active_derivation)
     }
 
     /// Reads the history records of a table that follow the reader's cursor.
@@ -190,8 +193,8 @@ impl PendingDerivations {
         let current_version = core.overlay.version(core.commit_index);
         match start {
             ChangeQueryStart::Now => {
-                // Wait for the derivation to commit, so that every change after the returned cursor
-                // is recorded.
+                // Wait for the table's history definition to commit, so that every change after the
+                // returned cursor is recorded.
                 let empty_batch = Response::Changes(ChangeBatch::empty_at(current_version));
                 return core.respond_when_confirmed(
                     ctx,

@@ -28,8 +28,8 @@ use crate::storage::{
     DroppedTables, StorageResult, StoredGroup, StrictStoreReply, StrictStoreRequest,
 };
 
-/// The item count and approximate key bytes that one log entry deletes: a millisecond or two of
-/// disk time.
+/// The maximum number of items of a dropped table that one log entry deletes: a millisecond or two
+/// of disk time.
 const PURGE_BATCH_SIZE: u32 = 500;
 const PURGE_BATCH_BYTES: u32 = 64 << 10;
 /// How many groups of a node purge items concurrently.
@@ -44,21 +44,22 @@ const DEDUP_CHECK_INTERVAL_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(crate) struct GroupPurge {
     /// The tables whose drop this leader has proposed.
-    proposed: BTreeSet<TableId>,
-    /// The log index of the last purge batch. The next batch starts once the store has applied it.
+    proposed_drops: BTreeSet<TableId>,
+    /// The log index of the last batch of deletions. The next batch starts once the store has
+    /// applied that entry.
     last_batch_index: Index,
 }
 
 impl GroupPurge {
     /// Resets the state after a leadership change, since pending proposals may never commit.
     pub fn reset(&mut self) {
-        self.proposed.clear();
+        self.proposed_drops.clear();
         self.last_batch_index = 0;
     }
 
     /// Returns true if a committed or proposed entry drops the table.
     pub(super) fn is_dropped(&self, core: &GroupCore, table: TableId) -> bool {
-        core.state.dropped_tables.contains(table) || self.proposed.contains(&table)
+        core.state.dropped_tables.contains(table) || self.proposed_drops.contains(&table)
     }
 
     /// Proposes an entry that drops the table and deletes the scanned items.
@@ -73,19 +74,21 @@ impl GroupPurge {
         let mut keys: BTreeSet<ItemKey> = page.items.into_iter().map(|(key, _)| key).collect();
         // Include writes that the store has not applied yet. No write to the table can follow this
         // entry.
-        let newer = core.overlay.items(&KeyRange::for_table(table), Index::MAX);
-        let is_last_batch = page.resume_after.is_none() && newer.len() <= PURGE_BATCH_SIZE as usize;
+        let unapplied_items = core.overlay.items(&KeyRange::for_table(table), Index::MAX);
+        let is_last_batch =
+            page.resume_after.is_none() && unapplied_items.len() <= PURGE_BATCH_SIZE as usize;
         if is_last_batch {
-            let newer = newer.into_iter().filter(|(_, (_, item))| item.is_some());
-            keys.extend(newer.map(|(key, _)| key));
+            let unapplied_items =
+                unapplied_items.into_iter().filter(|(_, (_, item))| item.is_some());
+            keys.extend(unapplied_items.map(|(key, _)| key));
         }
-        let dropped = TableDrop {
+        let table_drop = TableDrop {
             table,
             dropped_at_us: ctx.time_us,
             keys: keys.into_iter().collect(),
             is_last_batch,
         };
-        let command = Command::DropTable(Arc::new(dropped));
+        let command = Command::DropTable(Arc::new(table_drop));
         let Some(index) = core.propose(ctx.now_ms(), command) else {
             self.last_batch_index = 0;
             if let Some(pending) = pending {
@@ -93,13 +96,13 @@ impl GroupPurge {
             }
             return;
         };
-        self.proposed.insert(table);
+        self.proposed_drops.insert(table);
         self.last_batch_index = index;
         let Some(pending) = pending else {
             return;
         };
         let version = core.overlay.version(index);
-        let ready = PendingResponse {
+        let pending_response = PendingResponse {
             sender: pending.sender,
             response: Response::Written {
                 outcome: WriteOutcome::Done { version },
@@ -107,7 +110,7 @@ impl GroupPurge {
             },
             is_logged: true,
         };
-        core.respond_after(ctx, index, 0, ready);
+        core.respond_after(ctx, index, 0, pending_response);
     }
 
     /// Returns true if the request accesses a dropped table and must be rejected.
@@ -143,7 +146,7 @@ impl PurgeScheduler {
             if has_data_to_purge(&stored.dropped_tables, stored.dedup_horizon_us) {
                 purges.groups.insert(stored.group);
             }
-            // The node may have stopped during garbage collection.
+            // Run garbage collection again, in case the node stopped during the last pass.
             purges.needs_gc |= !stored.dropped_tables.is_empty();
         }
         purges
@@ -227,8 +230,8 @@ pub(crate) fn scan_dropped_table(
     core.submit_read(ctx, read, job);
 }
 
-/// Runs the next purge step if this member is the leader. Returns whether it is deleting items,
-/// or `None` if the purge is complete.
+/// Continues purging the group's dropped tables if this member is the leader. Returns whether items
+/// are being deleted, or `None` if the purge is complete.
 fn advance_purge(group: &mut RaftGroup, ctx: &mut GroupContext) -> Option<bool> {
     let RaftGroup { core, purge, .. } = group;
     let dropped_tables = &core.state.dropped_tables;

@@ -22,8 +22,8 @@ use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 /// A TTL of up to this many microseconds is treated as a lock or lease, and is also measured on the
 /// monotonic clock. A failover extends such an item's lifetime by at most this much.
 const MAX_LEASE_TTL_US: u64 = 10 * 60 * 1_000_000;
-/// Lease writes within this many milliseconds share one bucket, and may expire late by as much. A
-/// leader has at most 2,400 buckets.
+/// Writes of short-TTL items within this many milliseconds share one timestamp, so the items may
+/// expire this much too late. Limits a leader to 2,400 timestamp buckets.
 const LEASE_BUCKET_MS: u64 = 250;
 /// The delay before a node checks again for remaining expired items, in milliseconds. Expired items
 /// should be deleted within a second.
@@ -191,7 +191,8 @@ pub(crate) fn tick(ctx: &mut GroupContext) {
     ctx.submit_to_store(request, Job::FindExpired);
 }
 
-/// Reads each expired item that the store has reported, which makes its leader delete it.
+/// Issues a read for each expired item that the store has reported. The read makes the group's
+/// leader log the item's deletion.
 pub(crate) fn on_expiries_read(
     ctx: &mut GroupContext,
     groups: &mut LocalGroups<'_>,
@@ -200,7 +201,7 @@ pub(crate) fn on_expiries_read(
     let (now_ms, now_us) = (ctx.now_ms(), ctx.time_us);
     let expiries = match reply {
         Ok(StrictStoreReply::Expiries(expiries)) => expiries,
-        // The store logs its own errors.
+        // Retry the query later without logging: the store logs its own errors.
         _ => {
             ctx.expiry_sweep.is_query_in_flight = false;
             ctx.expiry_sweep.next_query_ms = now_ms + SWEEP_RETRY_MS;

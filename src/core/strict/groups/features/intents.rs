@@ -39,8 +39,8 @@ const MAX_TRACKED_COORDINATORS: usize = 4_096;
 /// A leader's volatile state about write intents and their coordinators.
 #[derive(Debug, Default)]
 pub(crate) struct IntentTracker {
-    /// The intents that block requests or are overdue, by item.
-    blocking: BTreeMap<ItemKey, BlockingIntent>,
+    /// The write intents that block requests or have passed their cleanup deadline, by item key.
+    blocking_intents: BTreeMap<ItemKey, BlockingIntent>,
     /// The time of the last coordinator heartbeat, for each transaction whose record is in this
     /// group.
     last_heartbeats: BTreeMap<StrictRequestId, u64>,
@@ -52,7 +52,7 @@ pub(crate) struct IntentTracker {
 #[derive(Debug)]
 struct BlockingIntent {
     txn: TransactionAttempt,
-    waiting: Vec<PendingRequest>,
+    blocked_requests: Vec<PendingRequest>,
     /// When to query the transaction's status next, or `None` while a query is in flight.
     due_ms: Option<u64>,
 }
@@ -98,23 +98,26 @@ pub(crate) enum InternalRequest {
 impl IntentTracker {
     /// Returns when the next transaction status poll is due, or `None` if none is scheduled.
     pub fn due_ms(&self) -> Option<u64> {
-        self.blocking.values().filter_map(|blocking| blocking.due_ms).min()
+        self.blocking_intents.values().filter_map(|blocking| blocking.due_ms).min()
     }
 
     /// Resets the tracker after losing leadership, and returns all waiting requests.
     pub fn drain(&mut self) -> impl Iterator<Item = PendingRequest> + use<> {
         let intents = std::mem::take(self);
-        let blocking = intents.blocking.into_values().flat_map(|blocking| blocking.waiting);
+        let blocking =
+            intents.blocking_intents.into_values().flat_map(|blocking| blocking.blocked_requests);
         blocking.chain(intents.pending_scans.into_values().map(|pending_scan| pending_scan.pending))
     }
 
     /// Returns the requests that were blocked by an intent on `key`, which has just been
     /// overwritten.
     pub fn on_write(&mut self, key: &ItemKey) -> Vec<PendingRequest> {
-        if self.blocking.is_empty() {
+        if self.blocking_intents.is_empty() {
             return Vec::new();
         }
-        self.blocking.remove(key).map_or_else(Vec::new, |blocking| blocking.waiting)
+        self.blocking_intents
+            .remove(key)
+            .map_or_else(Vec::new, |blocking| blocking.blocked_requests)
     }
 
     /// Returns true if a blocked writer may abort the transaction because its coordinator has timed
@@ -189,7 +192,8 @@ impl RaftGroup {
         let group_version = self.core.overlay.version(self.core.commit_index);
         let is_expiry_sweep = (pending.sender.node, pending.sender.rpc_id) == (ctx.me.node, 0);
         if is_expiry_sweep {
-            // The expiry sweep found an overdue intent, so resolve it.
+            // Resolve the write intent: the background TTL sweep found it past its cleanup
+            // deadline.
             return self.wait_for_intent(ctx, &pending.request.key, intent.txn, None);
         }
         if !participant::must_query_status(&pending.request.kind) {
@@ -202,18 +206,23 @@ impl RaftGroup {
         }
         let query = status_request(&intent.txn, StatusRequester::Reader);
         let timeout_ms = pending.deadline_ms.saturating_sub(ctx.now_ms());
-        let internal = InternalRequest::StatusForRead {
+        let internal_request = InternalRequest::StatusForRead {
             epoch: self.core.epoch,
             round,
             pending,
             intent: Box::new(intent),
             group_version,
         };
-        ctx.send_internal_request(Job::InternalRequest(self.core.id, internal), query, timeout_ms);
+        ctx.send_internal_request(
+            Job::InternalRequest(self.core.id, internal_request),
+            query,
+            timeout_ms,
+        );
     }
 
-    /// Handles a step that evaluation requires before the request can proceed. Returns the request
-    /// if it can be evaluated again now, and `None` if it was queued or is finished.
+    /// Handles a prerequisite of a request, for example waiting for a write intent to be resolved.
+    /// Returns the request if it can be evaluated again now, and `None` if the request was queued
+    /// or is finished.
     pub(crate) fn handle_prerequisite(
         &mut self,
         ctx: &mut GroupContext,
@@ -257,14 +266,15 @@ impl RaftGroup {
         if let Some(pending) = &pending {
             ctx.deadlines.insert((pending.deadline_ms, self.core.id));
         }
-        if let Some(blocking) = self.intents.blocking.get_mut(key) {
-            if blocking.txn != txn {
-                (blocking.txn, blocking.due_ms) = (txn, Some(ctx.now_ms()));
+        if let Some(blocking_intent) = self.intents.blocking_intents.get_mut(key) {
+            if blocking_intent.txn != txn {
+                (blocking_intent.txn, blocking_intent.due_ms) = (txn, Some(ctx.now_ms()));
             }
-            return blocking.waiting.extend(pending);
+            return blocking_intent.blocked_requests.extend(pending);
         }
-        let blocking = BlockingIntent { txn, waiting: pending.into_iter().collect(), due_ms: None };
-        self.intents.blocking.insert(key.clone(), blocking);
+        let blocking_intent =
+            BlockingIntent { txn, blocked_requests: pending.into_iter().collect(), due_ms: None };
+        self.intents.blocking_intents.insert(key.clone(), blocking_intent);
         self.query_blocking_intent(ctx, key.clone(), txn);
     }
 
@@ -276,10 +286,10 @@ impl RaftGroup {
         key: ItemKey,
         txn: TransactionAttempt,
     ) {
-        let internal =
+        let internal_request =
             Job::InternalRequest(self.core.id, InternalRequest::StatusForCleanup { key, txn });
         ctx.send_internal_request(
-            internal,
+            internal_request,
             status_request(&txn, StatusRequester::BlockedWriter),
             INTENT_REQUEST_TIMEOUT_MS,
         );
@@ -289,16 +299,19 @@ impl RaftGroup {
     /// deadline has passed.
     pub(crate) fn tick_intents(&mut self, ctx: &mut GroupContext) {
         let now_ms = ctx.now_ms();
-        let mut due = Vec::new();
-        for (key, blocking) in &mut self.intents.blocking {
-            for pending in blocking.waiting.extract_if(.., |waiter| waiter.deadline_ms <= now_ms) {
+        let mut due_queries = Vec::new();
+        for (key, blocking_intent) in &mut self.intents.blocking_intents {
+            for pending in blocking_intent
+                .blocked_requests
+                .extract_if(.., |waiter| waiter.deadline_ms <= now_ms)
+            {
                 reject(ctx, &pending, Rejection::TransactionConflict);
             }
-            if blocking.due_ms.take_if(|due_ms| *due_ms <= now_ms).is_some() {
-                due.push((key.clone(), blocking.txn));
+            if blocking_intent.due_ms.take_if(|due_ms| *due_ms <= now_ms).is_some() {
+                due_queries.push((key.clone(), blocking_intent.txn));
             }
         }
-        for (key, txn) in due {
+        for (key, txn) in due_queries {
             self.query_blocking_intent(ctx, key, txn);
         }
     }
@@ -307,10 +320,10 @@ impl RaftGroup {
     pub(super) fn on_internal_response(
         &mut self,
         ctx: &mut GroupContext,
-        internal: InternalRequest,
+        internal_request: InternalRequest,
         response: Response,
     ) {
-        match internal {
+        match internal_request {
             InternalRequest::StatusForRead { epoch, pending, .. } if epoch != self.core.epoch => {
                 self.dispatch_request(ctx, pending)
             }
@@ -351,12 +364,14 @@ impl RaftGroup {
         txn: TransactionAttempt,
         response: &Response,
     ) {
-        let blocking = self.intents.blocking.get_mut(&key);
-        let Some(blocking) = blocking.filter(|blocking| blocking.txn == txn) else {
+        let blocking_intent = self.intents.blocking_intents.get_mut(&key);
+        let Some(blocking_intent) =
+            blocking_intent.filter(|blocking_intent| blocking_intent.txn == txn)
+        else {
             return;
         };
         let Some(committed) = participant::commit_status(&txn, response) else {
-            blocking.due_ms = Some(ctx.now_ms() + STATUS_POLL_INTERVAL_MS);
+            blocking_intent.due_ms = Some(ctx.now_ms() + STATUS_POLL_INTERVAL_MS);
             return;
         };
         let request_id = generate_request_id(ctx);
@@ -372,13 +387,15 @@ impl RaftGroup {
                 ..status_request(&txn, StatusRequester::BlockedWriter).attempt
             },
         };
-        let internal = Job::InternalRequest(self.core.id, InternalRequest::ResolveIntent { key });
-        ctx.send_internal_request(internal, request, INTENT_REQUEST_TIMEOUT_MS);
+        let internal_request =
+            Job::InternalRequest(self.core.id, InternalRequest::ResolveIntent { key });
+        ctx.send_internal_request(internal_request, request, INTENT_REQUEST_TIMEOUT_MS);
     }
 
-    /// Completes a scan whose page may contain write intents. The transactions in `committed`
-    /// committed before the page was read. Any other transaction is queried: if it is undecided, it
-    /// was also undecided during the read; if it has committed, the scan is repeated.
+    /// Completes a scan whose page may contain write intents. The transactions in `committed_txns`
+    /// committed before the page was read. The status of every other transaction is queried, and
+    /// the scan is repeated if one has committed. A transaction that is still undecided was also
+    /// undecided during the read.
     pub(crate) fn resolve_scan_intents(
         &mut self,
         ctx: &mut GroupContext,
@@ -387,12 +404,12 @@ impl RaftGroup {
         (page, committed_txns): (RangeScanPage, BTreeSet<StrictRequestId>),
     ) {
         let intents = page.items.iter().filter_map(|(_, item)| WriteIntent::from_row(item));
-        let undecided = intents.map(|intent| intent.txn);
-        let undecided = undecided.filter(|txn| !committed_txns.contains(&txn.request_id));
-        let undecided: BTreeMap<StrictRequestId, TransactionAttempt> =
-            undecided.map(|txn| (txn.request_id, txn)).collect();
+        let undecided_txns = intents.map(|intent| intent.txn);
+        let undecided_txns = undecided_txns.filter(|txn| !committed_txns.contains(&txn.request_id));
+        let undecided_txns: BTreeMap<StrictRequestId, TransactionAttempt> =
+            undecided_txns.map(|txn| (txn.request_id, txn)).collect();
         let pending_scan = PendingScan {
-            outstanding_queries: undecided.len(),
+            outstanding_queries: undecided_txns.len(),
             pending,
             round,
             required_index,
@@ -401,16 +418,16 @@ impl RaftGroup {
             needs_rescan: false,
             rejection: None,
         };
-        if undecided.is_empty() {
+        if undecided_txns.is_empty() {
             return self.finish_scan(ctx, pending_scan);
         }
         let timeout_ms = pending_scan.pending.deadline_ms.saturating_sub(ctx.now_ms());
         // Use the job id of the first status query as the scan id.
         let scan_id = ctx.last_job() + 1;
-        for txn in undecided.into_values() {
-            let internal = InternalRequest::StatusForScan { scan_id, txn };
+        for txn in undecided_txns.into_values() {
+            let internal_request = InternalRequest::StatusForScan { scan_id, txn };
             ctx.send_internal_request(
-                Job::InternalRequest(self.core.id, internal),
+                Job::InternalRequest(self.core.id, internal_request),
                 status_request(&txn, StatusRequester::Reader),
                 timeout_ms,
             );
@@ -469,11 +486,16 @@ impl RaftGroup {
         let items = items.filter_map(|(key, item)| Some((key, resolve(item)?)));
         let page =
             RangeScanPage { items: items.collect(), resume_after: pending_scan.page.resume_after };
-        let ready = PendingResponse {
+        let pending_response = PendingResponse {
             sender: pending_scan.pending.sender,
             response: Response::ScanPage(page),
             is_logged: false,
         };
-        self.core.respond_after(ctx, pending_scan.required_index, pending_scan.round, ready);
+        self.core.respond_after(
+            ctx,
+            pending_scan.required_index,
+            pending_scan.round,
+            pending_response,
+        );
     }
 }

@@ -108,9 +108,10 @@ impl RaftGroup {
                     && self.derivations.mark_index_built(&mut self.core, ctx, table, *built_index)
             }
             IndexTask::RemoveRows { keys, revision } => {
-                let active = self.derivations.derivation(&self.core, table);
-                let is_outdated =
-                    active.is_some_and(|active| active.derivation.revision > *revision);
+                let active_derivation = self.derivations.derivation(&self.core, table);
+                let is_outdated = active_derivation.is_some_and(|active_derivation| {
+                    active_derivation.derivation.revision > *revision
+                });
                 is_outdated || self.propose_deletes(ctx, keys)
             }
         };
@@ -118,15 +119,17 @@ impl RaftGroup {
             self.core.park(ctx, pending);
             return None;
         }
-        let active = self.derivations.derivation(&self.core, table);
-        let built = active.iter().flat_map(|active| &active.built_indexes);
-        // Committed facts stay true, so the response needs no ReadIndex round.
-        let ready = PendingResponse {
+        let active_derivation = self.derivations.derivation(&self.core, table);
+        let built =
+            active_derivation.iter().flat_map(|active_derivation| &active_derivation.built_indexes);
+        // Respond without a ReadIndex round: an index that is committed as built stays built, even
+        // under a new leader.
+        let pending_response = PendingResponse {
             sender: pending.sender,
             response: Response::BuiltIndexes(built.copied().collect()),
             is_logged: false,
         };
-        self.core.respond_after(ctx, self.core.last_proposed_index, 0, ready);
+        self.core.respond_after(ctx, self.core.last_proposed_index, 0, pending_response);
         None
     }
 

@@ -22,12 +22,13 @@ use crate::storage::StrictStoreRequest;
 /// The minimum interval between the starts of two delivery passes, in milliseconds. Records written
 /// meanwhile share one read and one delete entry. A global index should lag by less than a second.
 const MIN_PASS_INTERVAL_MS: u64 = 500;
-/// The delay after a pass that left records undelivered, in milliseconds.
+/// The delay before retrying global index updates that could not be delivered, in milliseconds.
 const DELIVERY_RETRY_MS: u64 = 1_000;
 /// The timeout of a delivery, in milliseconds. Long enough for the destination to elect a new
 /// leader.
 const DELIVERY_TIMEOUT_MS: u64 = 4_000;
-/// The record count and approximate size of an outbox page: a few milliseconds of disk time.
+/// The maximum number of outbox records (pending global index updates) read at a time: a few
+/// milliseconds of disk time.
 const PAGE_RECORDS: u32 = 500;
 const PAGE_BYTES: u32 = 256 << 10;
 
@@ -37,11 +38,11 @@ pub(crate) struct OutboxDelivery {
     /// When the next pass is due, or `None` if no records have been added since the last pass
     /// began.
     due_ms: Option<u64>,
-    /// No pass begins before this time.
-    earliest_ms: u64,
+    /// The earliest start of the next outbox delivery pass, on the monotonic clock.
+    earliest_start_ms: u64,
     pass: Option<DeliveryPass>,
-    /// The key after which the current pass continues, or `None` on its first and after its last
-    /// page.
+    /// The row key after which the outbox scan continues, or `None` before the first page and after
+    /// the last page.
     resume_after: Option<ItemKey>,
 }
 
@@ -51,17 +52,18 @@ impl OutboxDelivery {
         self.due_ms.get_or_insert(now_ms);
     }
 
-    /// Returns when the next pass starts, or `None` if one is running or none is needed.
+    /// Returns when the next outbox delivery pass starts, or `None` if a pass is running or the
+    /// outbox has no new records.
     pub fn due_ms(&self) -> Option<u64> {
         let due_ms = self.due_ms.filter(|_| self.pass.is_none());
-        due_ms.map(|due_ms| due_ms.max(self.earliest_ms))
+        due_ms.map(|due_ms| due_ms.max(self.earliest_start_ms))
     }
 
     /// Ends the current pass, and schedules a retry if it failed.
     pub fn end_pass(&mut self, now_ms: u64, has_failed: bool) {
         self.pass = None;
         if has_failed {
-            (self.due_ms, self.earliest_ms) = (Some(now_ms), now_ms + DELIVERY_RETRY_MS);
+            (self.due_ms, self.earliest_start_ms) = (Some(now_ms), now_ms + DELIVERY_RETRY_MS);
         }
     }
 
@@ -85,7 +87,7 @@ impl OutboxDelivery {
             return;
         }
         *self = OutboxDelivery {
-            earliest_ms: now_ms + MIN_PASS_INTERVAL_MS,
+            earliest_start_ms: now_ms + MIN_PASS_INTERVAL_MS,
             pass: Some(DeliveryPass::default()),
             ..OutboxDelivery::default()
         };
@@ -150,7 +152,8 @@ impl OutboxDelivery {
         Some(self.pass.as_mut()?.finish_page()?.into_iter().map(OutboxRecord::key).collect())
     }
 
-    /// Ends the pass, unless the acknowledged records were removed and another page follows.
+    /// Reads the next outbox page if there is one and the acknowledged records were removed.
+    /// Otherwise ends the delivery pass.
     pub fn continue_pass(
         &mut self,
         core: &mut GroupCore,

@@ -21,7 +21,8 @@ const SCRUB_INTERVAL_MS: u64 = 2_000;
 /// The position and timer of a node's background scrub.
 #[derive(Debug, Default)]
 pub(crate) struct ScrubProgress {
-    /// The group scrubbed last, and the key after which it has more rows.
+    /// The Raft group that was scrubbed last and, if it has unchecked rows, the item key after
+    /// which to continue.
     cursor: Option<(Partition, Option<ItemKey>)>,
     /// When the next batch is due, even if the store never replies to the previous one.
     due_ms: u64,

@@ -32,8 +32,9 @@ pub(crate) struct TransactionReads {
     epoch: u64,
     pending: PendingRequest,
     /// The stored item and deduplication record for each part.
-    stored: Vec<(Option<Item>, Option<DedupRecord>)>,
-    /// The job ids of the store reads. The overlay retains later writes until all are released.
+    stored_rows: Vec<(Option<Item>, Option<DedupRecord>)>,
+    /// The job ids of the store reads. The in-memory overlay of recent writes retains later writes
+    /// until all these reads have ended.
     read_jobs: Vec<u64>,
     outstanding_reads: usize,
     error: Option<StorageError>,
@@ -86,7 +87,7 @@ impl RaftGroup {
         let state = TransactionReads {
             epoch: self.core.epoch,
             pending,
-            stored: vec![(None, None); read_jobs.len()],
+            stored_rows: vec![(None, None); read_jobs.len()],
             outstanding_reads: read_jobs.len(),
             read_jobs,
             error: None,
@@ -105,7 +106,7 @@ impl RaftGroup {
             return;
         };
         match reply {
-            Ok(reply) => state.stored[position] = reply.into_item(),
+            Ok(reply) => state.stored_rows[position] = reply.into_item(),
             Err(error) => state.error = Some(error),
         }
         state.outstanding_reads -= 1;
@@ -143,9 +144,9 @@ impl RaftGroup {
             return self.core.park(ctx, pending);
         }
         let evaluated = if is_read_only {
-            self.evaluate_transaction_reads(ctx, transaction, &state.stored)
+            self.evaluate_transaction_reads(ctx, transaction, &state.stored_rows)
         } else {
-            self.evaluate_transaction_writes(ctx, &pending.request, transaction, &state.stored)
+            self.evaluate_transaction_writes(ctx, &pending.request, transaction, &state.stored_rows)
         };
         let EvaluatedTransaction { writes, responses, is_rejected, observed_index } =
             match evaluated {
@@ -160,8 +161,9 @@ impl RaftGroup {
         let Some(index) = self.propose_command(ctx, command, &writes) else {
             return self.core.park(ctx, pending);
         };
-        let ready = PendingResponse { sender: pending.sender, response, is_logged: true };
-        self.core.respond_after(ctx, index, 0, ready);
+        let pending_response =
+            PendingResponse { sender: pending.sender, response, is_logged: true };
+        self.core.respond_after(ctx, index, 0, pending_response);
         self.expire_old_dedup_records(ctx);
     }
 
@@ -175,8 +177,8 @@ impl RaftGroup {
     ) -> Result<EvaluatedTransaction, Rejection> {
         let items = transaction.parts.iter().zip(stored);
         let items = items.map(|(part, (stored, _))| {
-            let newer = self.core.overlay.item(&part.key, self.core.commit_index);
-            let item = newer.map_or_else(|| stored.clone(), |(_, item)| item);
+            let overlay_item = self.core.overlay.item(&part.key, self.core.commit_index);
+            let item = overlay_item.map_or_else(|| stored.clone(), |(_, item)| item);
             if item.as_ref().is_some_and(is_intent) || self.is_expired(ctx, item.as_ref()) {
                 return Err(Rejection::TransactionConflict);
             }
@@ -201,9 +203,10 @@ impl RaftGroup {
         stored: &[(Option<Item>, Option<DedupRecord>)],
     ) -> Result<EvaluatedTransaction, Rejection> {
         let txn = TransactionAttempt::from_request(request);
-        let newest = self.core.overlay.item(&txn.record_key(), Index::MAX);
+        let overlay_item = self.core.overlay.item(&txn.record_key(), Index::MAX);
         let txn_record = stored.get(transaction.parts.len());
-        if newest.is_some() || txn_record.is_some_and(|(txn_record, _)| txn_record.is_some()) {
+        if overlay_item.is_some() || txn_record.is_some_and(|(txn_record, _)| txn_record.is_some())
+        {
             return Err(Rejection::TransactionConflict);
         }
         let mut next_version = self.core.next_version();
@@ -212,8 +215,8 @@ impl RaftGroup {
         for (position, (part, (stored, dedup_record))) in
             transaction.parts.iter().zip(stored).enumerate()
         {
-            let newest = self.core.overlay.item(&part.key, Index::MAX);
-            let (index, item) = newest.unwrap_or_else(|| (0, stored.clone()));
+            let overlay_item = self.core.overlay.item(&part.key, Index::MAX);
+            let (index, item) = overlay_item.unwrap_or_else(|| (0, stored.clone()));
             evaluated.observed_index = evaluated.observed_index.max(index);
             let request_id = txn.intent_request_id(position);
             if dedup_record.is_some()

@@ -42,7 +42,7 @@ pub(crate) struct BootstrapDecision {
     /// different times, so every group needs a forced reconfiguration.
     pub is_clone: bool,
     /// The offset between log indexes and item versions. Based on the Unix time in microseconds, so
-    /// that versions exceed all earlier ones.
+    /// that new item versions exceed those of any earlier bootstrap.
     pub version_offset: u64,
     /// The members that took part in the decision.
     pub members: Vec<Member>,
@@ -58,7 +58,8 @@ pub(crate) struct BootstrapDecision {
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
 pub(crate) struct Ballot {
-    /// The id of the last decision. Only ballots with the same predecessor are compared.
+    /// The id of the bootstrap decision that precedes this ballot's Paxos instance. Only ballots
+    /// with the same `previous_id` are compared.
     pub previous_id: u64,
     pub number: u64,
     pub proposer: u64,
@@ -174,8 +175,8 @@ struct PaxosRound {
     nodes: Vec<NodeId>,
     promises: BTreeMap<Member, Vec<ReplicaReport>>,
     /// The accepted proposal with the highest ballot among the promises.
-    accepted: Option<(Ballot, BootstrapDecision)>,
-    proposed: Option<BootstrapDecision>,
+    highest_accepted_proposal: Option<(Ballot, BootstrapDecision)>,
+    proposed_decision: Option<BootstrapDecision>,
     accepted_by: BTreeSet<NodeId>,
 }
 
@@ -284,8 +285,8 @@ impl Bootstrap {
     /// Returns how many nodes have promised in the current round, and the total number of nodes.
     pub fn progress(&self) -> (usize, usize) {
         let round = self.round.as_ref();
-        let promised = round.map_or(0, |round| round.promises.len());
-        (promised, self.target_layout.nodes.len())
+        let promise_count = round.map_or(0, |round| round.promises.len());
+        (promise_count, self.target_layout.nodes.len())
     }
 
     /// Returns the desired placement of partitions.
@@ -308,19 +309,20 @@ impl Bootstrap {
     /// that all clones agree on it. Returns false if the disk is not a clone.
     pub fn fork_if_cloned(&mut self) -> bool {
         let cluster = self.target_layout.cluster;
-        let last = self.record.last_decision.take_if(|last| last.cluster != cluster);
-        let Some(last) = last else {
+        let last_decision =
+            self.record.last_decision.take_if(|last_decision| last_decision.cluster != cluster);
+        let Some(last_decision) = last_decision else {
             return false;
         };
         self.record = BootstrapRecord::default();
         self.decide(BootstrapDecision {
-            id: (last.id.rotate_left(17) ^ cluster).max(1),
-            previous_id: last.id,
+            id: (last_decision.id.rotate_left(17) ^ cluster).max(1),
+            previous_id: last_decision.id,
             cluster,
             is_clone: true,
             groups: Vec::new(),
             resets: Vec::new(),
-            ..last
+            ..last_decision
         });
         true
     }
@@ -383,8 +385,8 @@ impl Bootstrap {
             ballot,
             nodes,
             promises: BTreeMap::new(),
-            accepted: None,
-            proposed: None,
+            highest_accepted_proposal: None,
+            proposed_decision: None,
             accepted_by: BTreeSet::new(),
         };
         outgoing.extend(round.broadcast(&BootstrapMessage::Prepare { ballot }));
@@ -435,13 +437,14 @@ impl Bootstrap {
             BootstrapMessage::Promise { ballot, store_id, accepted, reports } => {
                 let member = Member { node: from, store_id };
                 let round = self.round.as_mut();
-                let round =
-                    round.filter(|round| round.ballot == ballot && round.proposed.is_none());
+                let round = round
+                    .filter(|round| round.ballot == ballot && round.proposed_decision.is_none());
                 if let Some(round) = round {
                     round.promises.retain(|other, _| other.node != from);
                     round.promises.insert(member, reports);
                     if !is_planted(PlantedBug::BootstrapIgnoresAcceptedProposal) {
-                        round.accepted = round.accepted.take().max(accepted);
+                        round.highest_accepted_proposal =
+                            round.highest_accepted_proposal.take().max(accepted);
                     }
                     self.propose(&env, outgoing);
                 }
@@ -462,7 +465,7 @@ impl Bootstrap {
             return;
         };
         let (promises, target_layout) = (&round.promises, &self.target_layout);
-        let decision = match (&round.accepted, &self.record.last_decision) {
+        let decision = match (&round.highest_accepted_proposal, &self.record.last_decision) {
             (Some((_, decision)), _) => Some(decision.clone()),
             (None, None) => Some(BootstrapDecision::new(env, promises, target_layout)),
             (None, Some(last)) => last.plan_recovery(env, promises, &target_layout.primaries),
@@ -472,7 +475,7 @@ impl Bootstrap {
             self.recover(self.next_round_ms, None);
             return;
         };
-        round.proposed = Some(decision.clone());
+        round.proposed_decision = Some(decision.clone());
         let ballot = round.ballot;
         outgoing.extend(round.broadcast(&BootstrapMessage::Accept { ballot, decision }));
     }
@@ -485,7 +488,7 @@ impl Bootstrap {
         round.accepted_by.insert(from);
         let accepted_by = &round.accepted_by;
         if round.nodes.iter().all(|node| accepted_by.contains(node))
-            && let Some(decision) = round.proposed.clone()
+            && let Some(decision) = round.proposed_decision.clone()
         {
             outgoing
                 .extend(round.broadcast(&BootstrapMessage::Decided { decision: decision.clone() }));
@@ -493,16 +496,17 @@ impl Bootstrap {
         }
     }
 
-    /// Learns a decision if it succeeds the last known one, or if none is known. A freshly cloned
-    /// node also accepts any later decision of its cluster, since earlier clones may have
-    /// reconfigured several times.
+    /// Learns a bootstrap decision if it directly follows the last known decision, or if none is
+    /// known. A node freshly cloned from another cluster's disk also accepts any later decision of
+    /// its own cluster, which may have been reconfigured several times already.
     fn decide(&mut self, decision: BootstrapDecision) {
-        let is_late_clone = |last: &BootstrapDecision| {
-            let is_later = decision.cluster == last.cluster && !decision.resets.is_empty();
-            last.is_clone && last.resets.is_empty() && is_later
+        let is_late_clone = |last_decision: &BootstrapDecision| {
+            let is_later = decision.cluster == last_decision.cluster && !decision.resets.is_empty();
+            last_decision.is_clone && last_decision.resets.is_empty() && is_later
         };
-        let is_successor =
-            |last: &BootstrapDecision| decision.previous_id == last.id || is_late_clone(last);
+        let is_successor = |last_decision: &BootstrapDecision| {
+            decision.previous_id == last_decision.id || is_late_clone(last_decision)
+        };
         if !self.decision().is_none_or(is_successor) {
             return;
         }
@@ -518,7 +522,7 @@ impl Bootstrap {
 
 impl BootstrapDecision {
     fn is_well_formed(&self) -> bool {
-        // The id 0 means that no bootstrap has happened.
+        // Reject id 0, which is reserved for "no bootstrap yet".
         self.id != 0
             && in_range(&[self.version_offset])
             && self.groups.iter().all(|(_, voters)| voters.len() <= MAX_MEMBERS)

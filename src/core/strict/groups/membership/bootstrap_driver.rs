@@ -63,8 +63,9 @@ impl RaftGroups {
         decision.is_some_and(|decision| decision.id != self.ctx.bootstrap_id)
     }
 
-    /// Handles a message from a bootstrapped peer before this node knows the decision. Schedules an
-    /// immediate Paxos round to learn it, and buffers the rest of the message.
+    /// Handles a message from a bootstrapped peer before this node knows the bootstrap decision.
+    /// Schedules an immediate Paxos round to learn the decision, and buffers the rest of the
+    /// message.
     pub(crate) fn on_early_message(&mut self, from: NodeId, mut message: Message) {
         let now_ms = self.ctx.now_ms();
         self.on_bootstrap_messages(from, std::mem::take(&mut message.bootstrap));
@@ -138,7 +139,8 @@ impl RaftGroups {
             };
             let wants_reports = message.requests_reports();
             if wants_reports && (self.is_resetting() || self.has_unapplied_bootstrap()) {
-                // The local replicas are being reconfigured, so a report would be stale.
+                // Ignore the request: the local replicas are being reconfigured, so a report of
+                // their state would be stale.
                 continue;
             }
             let env = BootstrapEnv {
@@ -215,7 +217,8 @@ impl RaftGroups {
         let is_past_grace = now_ms > peer.since_ms + MISMATCH_GRACE_MS;
         let should_report =
             is_past_grace && !std::mem::replace(&mut peer.is_reported, is_past_grace);
-        // One of the two nodes may have missed a forced reconfiguration.
+        // Send this node's bootstrap decision to the peer, which may have missed a forced
+        // reconfiguration.
         if let Some(decision) = self.bootstrap.decision().cloned() {
             let decided = bootstrap::BootstrapMessage::Decided { decision };
             self.ctx.send_bootstrap_messages(vec![(from, decided)]);
@@ -239,10 +242,10 @@ impl RaftGroups {
                  node an empty data directory, and it is rebuilt from its peers"
             )));
         }
-        let (promised, total) = self.bootstrap.progress();
+        let (promise_count, node_count) = self.bootstrap.progress();
         Some(Rejection::NotReady(format!(
             "strict tables are bootstrapped when all nodes of the cluster have agreed to it, and \
-             {promised} of {total} have; start the others, or remove them from the cluster"
+             {promise_count} of {node_count} have; start the others, or remove them from the cluster"
         )))
     }
 }

@@ -26,7 +26,8 @@ use crate::storage::{MissingState, StoredGroup, StrictStoreRequest};
 /// How many membership changes a node drives concurrently. Each new member fetches a snapshot from
 /// this node.
 const MAX_CONCURRENT_MEMBERSHIP_CHANGES: usize = 8;
-/// The concurrency limit for changes that only add or remove witnesses, and so transfer no items.
+/// The concurrency limit for membership changes that only add or remove witnesses (log-only
+/// voters), and so transfer no items.
 const MAX_CONCURRENT_WITNESS_CHANGES: usize = 64;
 /// How many leadership transfers a node starts per [`LAYOUT_RETRY_MS`]. Each pauses its group for a
 /// few milliseconds.
@@ -49,13 +50,13 @@ const CAMPAIGN_FALLBACK_MS: u64 = 3_000;
 #[derive(Debug, Default)]
 pub(crate) struct PlacementState {
     store_ids: BTreeMap<NodeId, u64>,
-    /// The peers whose store id was learned recently, and when. They keep getting hellos for a
-    /// while, because messages with an old store id may still arrive, and they must learn this
-    /// node's id too.
-    unconfirmed: BTreeMap<NodeId, u64>,
+    /// The peers whose store id was learned recently, with the time of learning. These peers keep
+    /// getting hello messages for a while, because messages with an old store id may still arrive
+    /// and the peers must learn this node's store id too.
+    unconfirmed_peers: BTreeMap<NodeId, u64>,
     /// When memberships are compared with the layout again, or `None` if everything matches.
     next_check_ms: Option<u64>,
-    /// When each unreachable node went down. `up_since` records when nodes recovered.
+    /// When each unreachable node went down, on the monotonic clock.
     pub(super) down_since: BTreeMap<NodeId, u64>,
     up_since: BTreeMap<NodeId, u64>,
     /// The target and time of the last leadership transfer to each group's preferred leader.
@@ -65,7 +66,7 @@ pub(crate) struct PlacementState {
     /// The groups that this node has left or not yet joined. Only their voting state matters.
     inactive_groups: BTreeMap<Partition, StoredGroup>,
     /// The groups that are being created in the store so that this node can join them.
-    joining: BTreeSet<Partition>,
+    joining_groups: BTreeSet<Partition>,
 }
 
 impl PlacementState {
@@ -122,8 +123,8 @@ impl PlacementState {
     /// Returns false if the member's node has reported a different store id, meaning that it lost
     /// its disk.
     pub(super) fn has_current_store_id(&self, member: &Member) -> bool {
-        let reported = self.store_ids.get(&member.node);
-        reported.is_none_or(|store_id| *store_id == member.store_id)
+        let reported_store_id = self.store_ids.get(&member.node);
+        reported_store_id.is_none_or(|store_id| *store_id == member.store_id)
     }
 }
 
@@ -132,21 +133,21 @@ impl RaftGroups {
     pub(crate) fn record_store_id(&mut self, from: Member) {
         let now_ms = self.ctx.now_ms();
         let previous = self.layout.store_ids.insert(from.node, from.store_id);
-        let unconfirmed = &mut self.layout.unconfirmed;
+        let unconfirmed_peers = &mut self.layout.unconfirmed_peers;
         if previous == Some(from.store_id) {
             let is_confirmed = |since_ms: &u64| now_ms >= since_ms + HELLO_PERIOD_MS;
-            if unconfirmed.get(&from.node).is_some_and(is_confirmed) {
-                unconfirmed.remove(&from.node);
+            if unconfirmed_peers.get(&from.node).is_some_and(is_confirmed) {
+                unconfirmed_peers.remove(&from.node);
             }
             return;
         }
-        unconfirmed.insert(from.node, now_ms);
+        unconfirmed_peers.insert(from.node, now_ms);
         self.ctx.needs_membership_check = true;
     }
 
     /// Handles a hello from a peer, which may have restarted without being detected as down. Wakes
-    /// the affected quiescent groups. They would otherwise never resend entries that the peer has
-    /// lost or not applied, or would keep treating it as their leader.
+    /// the quiescent Raft groups shared with the peer, which would otherwise never resend entries
+    /// that the peer has lost or not applied, or would keep treating the peer as leader.
     pub(crate) fn on_hello(&mut self, node: NodeId) {
         self.ctx.reply_to_hello(node);
         if self.ctx.down_nodes.contains(&node) {
@@ -171,7 +172,7 @@ impl RaftGroups {
     }
 
     /// Returns the nodes that may be members of a group, most likely first.
-    pub(crate) fn candidates(&self, partition: Partition) -> Vec<NodeId> {
+    pub(crate) fn candidate_nodes(&self, partition: Partition) -> Vec<NodeId> {
         let decision = self.bootstrap.decision().into_iter();
         let initial_members = decision.flat_map(|decision| decision.members(partition));
         let primaries = self.primaries(partition).iter().copied();
@@ -183,8 +184,8 @@ impl RaftGroups {
             .collect()
     }
 
-    /// Returns the target membership, or `None` if it already matches or a primary's store id is
-    /// not known yet.
+    /// Returns the membership that the layout requires for a partition. Returns `None` if the
+    /// current membership already matches, or if a primary's store id is not known yet.
     fn target_membership(
         &self,
         partition: Partition,
@@ -223,8 +224,9 @@ impl RaftGroups {
                 Some((partition, self.target_membership(partition, members, &hosts)?))
             })
             .collect();
-        let unfinished = self.dormant_groups.iter().filter(|(_, stored)| stored.missing.is_some());
-        for partition in unfinished.map(|(partition, _)| *partition).collect::<Vec<_>>() {
+        let incomplete_groups =
+            self.dormant_groups.iter().filter(|(_, stored)| stored.missing.is_some());
+        for partition in incomplete_groups.map(|(partition, _)| *partition).collect::<Vec<_>>() {
             self.with_group(partition, |group, ctx| {
                 group.advance_snapshot(ctx);
                 group.execute_actions(ctx);
@@ -259,7 +261,7 @@ impl RaftGroups {
         let nodes = self.bootstrap.target_layout().nodes.iter();
         let layout = &self.layout;
         let is_known = |node: &NodeId| {
-            layout.store_ids.contains_key(node) && !layout.unconfirmed.contains_key(node)
+            layout.store_ids.contains_key(node) && !layout.unconfirmed_peers.contains_key(node)
         };
         let is_new = |node: &&NodeId| **node != me && !is_known(node);
         let unknown_nodes: Vec<NodeId> = nodes.filter(is_new).copied().collect();
@@ -282,13 +284,13 @@ impl RaftGroups {
             let Some(target_member) = self.preferred_transfer_target(partition) else {
                 continue;
             };
-            let differs = pending_changes.iter().any(|(other, _)| *other == partition);
+            let has_pending_change = pending_changes.iter().any(|(other, _)| *other == partition);
             let up_since_ms = self.layout.up_since.get(&target_member.node);
             let is_stable = up_since_ms
                 .is_none_or(|up_since_ms| now_ms >= up_since_ms + MIN_UPTIME_FOR_TRANSFER_MS);
             let can_transfer = self.groups[&partition].core.raft.can_transfer_to(target_member);
             let has_budget = is_due && transfer_count < MAX_LEADER_TRANSFERS_PER_PASS;
-            if differs || !has_budget || !is_stable || !can_transfer {
+            if has_pending_change || !has_budget || !is_stable || !can_transfer {
                 is_done = false;
                 continue;
             }
@@ -335,13 +337,14 @@ impl RaftGroups {
         let is_removed = group.core.raft.is_removed() && group.snapshot.is_some();
         let is_silent =
             self.ctx.now_ms() > self.groups[&partition].last_used_ms + CAMPAIGN_FALLBACK_MS;
-        let (down, store_ids) = (&self.ctx.down_nodes, &self.layout.store_ids);
+        let (down_nodes, store_ids) = (&self.ctx.down_nodes, &self.layout.store_ids);
         // A node that lost its disk has a new store id, so its old member counts as down.
         let is_up = |member: &&Member| {
             let store_id = store_ids.get(&member.node).unwrap_or(&member.store_id);
-            !down.contains(&member.node) && *store_id == member.store_id
+            !down_nodes.contains(&member.node) && *store_id == member.store_id
         };
-        // Adding an unreachable node would occupy a slot that other groups need.
+        // Do not add an unreachable node: the stalled change would count against the limit on
+        // concurrent membership changes.
         let can_join = |member: &Member| voters.contains(member) || is_up(&member);
         let is_leader = leader == Some(me);
         let must_transfer = is_leader && !self.groups[&partition].has_full_state();
@@ -353,10 +356,10 @@ impl RaftGroups {
         let is_first = voters.iter().find(is_up) == Some(&me) || is_silent;
         let should_campaign = !has_leader && is_first && can_elect;
         let is_in_target = target.all().any(|member| member == me);
-        // A quiescent follower does not notice by itself that its leader is down or has lost its
-        // disk.
+        // Report a failed leader to Raft: a quiescent follower does not notice by itself that the
+        // leader is down or has lost its disk.
         let failed_leader = leader.filter(|_| !has_leader).map(|leader| leader.node);
-        let is_reachable = failed_leader.is_some_and(|node| !down.contains(&node));
+        let is_reachable = failed_leader.is_some_and(|node| !down_nodes.contains(&node));
         self.with_group(partition, |group, ctx| {
             group.with_raft(ctx, |raft, now_ms, actions| {
                 if let Some(node) = failed_leader {
@@ -390,25 +393,26 @@ impl RaftGroups {
     /// Returns true if the node now holds the group, and false if the message is ignored or the
     /// store must create the group first.
     pub(crate) fn join(&mut self, partition: Partition, message: &raft::Message) -> bool {
-        // Joining creates a group on disk, so a peer must not be able to invent partitions.
+        // Ignore partitions that do not exist: joining creates a Raft group on disk.
         let partitions = self.ctx.partitions;
         if partitions > 0 && partition.0 >= partitions {
             return false;
         }
-        // A node becomes a voter only after responding to a leader, so its store must already have
-        // the group.
+        // Accept a vote request only for a group that is already in the store: a node becomes a
+        // voter only after responding to a leader.
         let may_vote =
             message.is_vote_request() && self.layout.inactive_groups.contains_key(&partition);
         if !message.is_append_entries() && !may_vote {
             return false;
         }
-        // The leader may have addressed an earlier store id of this node.
+        // Schedule a membership check: the leader may have addressed an earlier store id of this
+        // node.
         self.ctx.needs_membership_check = true;
         if let Some(stored) = self.layout.inactive_groups.remove(&partition) {
             self.dormant_groups.insert(partition, stored);
             return true;
         }
-        if self.layout.joining.insert(partition) {
+        if self.layout.joining_groups.insert(partition) {
             let request = StrictStoreRequest::SaveBootstrap {
                 bootstrap_record: self.bootstrap.encode_record(),
                 groups: vec![(partition, Membership::default())],
@@ -421,7 +425,7 @@ impl RaftGroups {
 
     /// Handles the result of creating a group in the store for this node to join.
     pub(crate) fn on_joined(&mut self, partition: Partition, is_stored: bool) {
-        self.layout.joining.remove(&partition);
+        self.layout.joining_groups.remove(&partition);
         if is_stored {
             let stored = RaftGroup::initial_state(partition, Membership::default(), 0);
             self.layout.inactive_groups.insert(partition, stored);
@@ -455,7 +459,7 @@ impl RaftGroups {
     pub fn may_leave(&self) -> bool {
         let has_groups = !self.groups.is_empty() || !self.dormant_groups.is_empty();
         let awaits_recovery = !self.cloned_groups.is_empty() || self.is_resetting();
-        !has_groups && !awaits_recovery && self.layout.joining.is_empty()
+        !has_groups && !awaits_recovery && self.layout.joining_groups.is_empty()
     }
 
     /// Returns the nodes to which the layout assigns at least one partition.

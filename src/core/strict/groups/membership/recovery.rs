@@ -33,12 +33,12 @@ use crate::storage::{
 };
 use crate::well_formed::in_range;
 
-/// How many log indexes a reset group skips. More than can be in flight, so an index shows whether
-/// a replica's state predates the reset.
+/// How many log indexes a forcibly reconfigured group skips. Exceeds the number of entries that can
+/// be in flight, so a replica's log index shows whether its state predates the reconfiguration.
 const RESET_INDEX_GAP: Index = 1 << 20;
-/// A margin for versions that only the lost members knew of: more than a group writes in days. It
-/// matters only if clocks were wrong, since the current time plus [`MAX_VERSION_LEAD_US`] otherwise
-/// exceeds all versions.
+/// How many item versions a forced reconfiguration skips, to pass any that only the lost members
+/// knew: more than a group writes in days. Matters only if clocks were wrong, since the current
+/// time plus [`MAX_VERSION_LEAD_US`] otherwise exceeds all item versions.
 const RESET_VERSION_GAP: u64 = 1 << 36;
 /// The delay before a failed store request is retried, in milliseconds.
 const STORE_RETRY_MS: u64 = 1_000;
@@ -79,7 +79,7 @@ impl GroupReset {
         }
         let freshness =
             |(_, report): &&(&Member, &ReplicaReport)| (report.has_full_state, report.last_log);
-        let best = if is_planted(PlantedBug::RecoveryFromShorterLog) {
+        let freshest_replica = if is_planted(PlantedBug::RecoveryFromShorterLog) {
             replicas.iter().min_by_key(freshness)
         } else {
             replicas.iter().max_by_key(freshness)
@@ -88,7 +88,7 @@ impl GroupReset {
         let mut primaries = primaries.iter();
         let surviving_primary =
             primaries.find_map(|primary| promises.keys().find(|member| member.node == *primary));
-        let sole_voter = best.map(|(member, _)| *member).or(surviving_primary);
+        let sole_voter = freshest_replica.map(|(member, _)| *member).or(surviving_primary);
         let terms = replicas.iter().map(|(_, report)| report.last_log.0);
         let indexes = replicas.iter().map(|(_, report)| report.last_log.1);
         Some(GroupReset {
@@ -120,12 +120,12 @@ impl BootstrapDecision {
             !self.is_clone || has_replica || was_reset(reset.group)
         });
         let mut new_resets: Vec<GroupReset> = new_resets.collect();
-        let highest = new_resets.iter().map(|reset| reset.log_start.0).max()?;
+        let highest_log_start = new_resets.iter().map(|reset| reset.log_start.0).max()?;
         let version_offset = if is_planted(PlantedBug::RecoveryReusesVersions) {
             self.version_offset - RESET_INDEX_GAP
         } else {
             (env.now_us + MAX_VERSION_LEAD_US)
-                .max(self.version_offset + highest + RESET_VERSION_GAP)
+                .max(self.version_offset + highest_log_start + RESET_VERSION_GAP)
         };
         let members: Vec<Member> = promises.keys().copied().collect();
         let position = |reset: &GroupReset| members.binary_search(&reset.sole_voter).ok();
@@ -136,9 +136,10 @@ impl BootstrapDecision {
             .collect();
         groups.sort_unstable();
         new_resets.iter_mut().for_each(|reset| reset.version_offset = version_offset);
-        let is_older =
+        let is_not_superseded =
             |reset: &&GroupReset| new_resets.iter().all(|other| other.group != reset.group);
-        let mut reset: Vec<GroupReset> = self.resets.iter().filter(is_older).cloned().collect();
+        let mut reset: Vec<GroupReset> =
+            self.resets.iter().filter(is_not_superseded).cloned().collect();
         reset.extend(new_resets);
         reset.sort_unstable();
         Some(BootstrapDecision {
@@ -239,7 +240,7 @@ pub(crate) fn extract_outdated_groups(
     stored_groups: &mut BTreeMap<Partition, StoredGroup>,
 ) -> (BTreeMap<Partition, PendingReset>, BTreeMap<Partition, StoredGroup>) {
     let reset = decision.map_or(&[][..], |decision| &decision.resets);
-    let outdated = reset.iter().filter_map(|reset| {
+    let outdated_groups = reset.iter().filter_map(|reset| {
         let predates_reset = |stored: &&StoredGroup| {
             let is_member = !stored.members.voters.is_empty();
             stored.applied.0 < reset.log_start.0 && (is_member || reset.sole_voter == me)
@@ -255,7 +256,7 @@ pub(crate) fn extract_outdated_groups(
         };
         Some((reset.group, pending_reset))
     });
-    let pending_resets = outdated.collect();
+    let pending_resets = outdated_groups.collect();
     let is_clone = |group: &Partition, stored: &mut StoredGroup| {
         let was_reset = reset.iter().any(|reset| reset.group == *group);
         !was_reset && !stored.members.voters.is_empty()

@@ -28,11 +28,11 @@ use crate::storage::{SnapshotUpdate, StorageResult, StrictStoreReply, StrictStor
 
 /// How long a member waits for a row before trying another replica, in milliseconds.
 const FETCH_TIMEOUT_MS: u64 = 1_000;
-/// The delay before retrying a replica that is behind, and between corruption scan batches, in
-/// milliseconds. Gives priority to clients.
+/// The delay before retrying a replica that could not supply a row, and between corruption scan
+/// batches, in milliseconds. The delay gives priority to client requests.
 const REPAIR_STEP_DELAY_MS: u64 = 20;
-/// How long requests wait for a repair, in milliseconds. After that they fail, and the member
-/// retries less often.
+/// How long requests wait for a row repair that makes no progress before they are rejected, in
+/// milliseconds.
 const MAX_REPAIR_WAIT_MS: u64 = 3_000;
 /// If a row is corrupt again within this many milliseconds of its repair, the underlying page or
 /// file is assumed to be corrupt.
@@ -78,7 +78,7 @@ pub(crate) struct RowRepair {
     /// The number of fetches since the last successful repair.
     fetch_attempts: usize,
     /// The requests that hit a corrupt row and are waiting for its repair.
-    waiting: Vec<PendingRequest>,
+    waiting_requests: Vec<PendingRequest>,
     last_error: String,
 }
 
@@ -93,13 +93,15 @@ impl RowRepair {
             due_ms: now_ms,
             last_progress_ms: now_ms,
             fetch_attempts: 0,
-            waiting: Vec::new(),
+            waiting_requests: Vec::new(),
             last_error: String::new(),
         })
     }
 
     fn is_finished(&self) -> bool {
-        self.corrupt_keys.is_empty() && self.scan_cursor.is_none() && self.waiting.is_empty()
+        self.corrupt_keys.is_empty()
+            && self.scan_cursor.is_none()
+            && self.waiting_requests.is_empty()
     }
 
     /// Forgets old repairs, so that new corruption of those rows is repaired again.
@@ -107,8 +109,8 @@ impl RowRepair {
         self.recently_repaired.retain(|_, at_ms| now_ms < *at_ms + RECURRENCE_WINDOW_MS);
     }
 
-    /// Returns when the next step is due, or `None` if the repair is finished or waiting for the
-    /// store.
+    /// Returns when the row repair should continue, or `None` if the repair is finished or waiting
+    /// for the store.
     pub fn due_ms(&self) -> Option<u64> {
         let awaits_store = matches!(self.step, RepairStep::Scanning(_) | RepairStep::Writing(..));
         (!awaits_store && !self.is_finished()).then_some(self.due_ms)
@@ -120,16 +122,18 @@ impl RowRepair {
             return;
         }
         let writes = command.writes().iter();
-        let written = writes.filter(|write| !matches!(write.change, Change::Keep));
+        let item_writes = writes.filter(|write| !matches!(write.change, Change::Keep));
         let dropped = match command {
             Command::DropTable(dropped) => &dropped.keys[..],
             _ => &[],
         };
-        for key in written.map(|write| &write.key).chain(dropped) {
+        for key in item_writes.map(|write| &write.key).chain(dropped) {
             self.corrupt_keys.remove(key);
-            // Cancel the fetch, whose response may predate this entry. It must be ignored even if a
-            // read hits the corrupt row again before the store applies the entry.
-            if matches!(&self.step, RepairStep::Fetching(_, requested) if requested == key) {
+            // Cancel the fetch of this row, because the response may predate this log entry. The
+            // response must be ignored even if a read hits the corrupt row again before the store
+            // applies the entry.
+            if matches!(&self.step, RepairStep::Fetching(_, requested_key) if requested_key == key)
+            {
                 (self.step, self.due_ms) = (RepairStep::Idle, 0);
             }
         }
@@ -141,7 +145,7 @@ impl RowRepair {
         let matches_key = |pending: &mut PendingRequest| {
             key.is_none_or(|key| single_key(pending).is_some_and(|request_key| request_key == key))
         };
-        self.waiting.extract_if(.., matches_key).collect()
+        self.waiting_requests.extract_if(.., matches_key).collect()
     }
 
     fn pause(&mut self, ctx: &GroupContext, delay_ms: u64) {
@@ -165,7 +169,8 @@ impl RaftGroup {
     pub fn on_corruption(&mut self, ctx: &mut GroupContext, key: Option<&ItemKey>) {
         let has_others = self.nodes().any(|node| node != ctx.me.node);
         if self.snapshot.is_some() || !has_others {
-            // A snapshot is replacing all rows anyway, or there is no other replica.
+            // Skip the repair: a snapshot is replacing all rows anyway, or there is no other
+            // replica.
             return;
         }
         let now_ms = ctx.now_ms();
@@ -208,7 +213,7 @@ impl RaftGroup {
         let is_pending = self.expects_repair(ctx, key.as_ref());
         if let Some(repair) = self.row_repair.as_mut().filter(|_| is_pending) {
             repair.last_error = reason;
-            return repair.waiting.push(pending);
+            return repair.waiting_requests.push(pending);
         }
         reject(ctx, &pending, Rejection::Storage(reason));
         let now_ms = ctx.now_ms();
@@ -258,7 +263,7 @@ impl RaftGroup {
                 repair.due_ms = now_ms + FETCH_TIMEOUT_MS;
                 let applied = self.core.commit_index;
                 let request = SnapshotMessage::RowRequest { rpc_id, key, applied };
-                ctx.message(source, group, request);
+                ctx.send_snapshot_message(source, group, request);
             }
             (Some(_), _, None) => repair.pause(ctx, FETCH_TIMEOUT_MS),
             (None, Some(after), _) => {
@@ -275,9 +280,15 @@ impl RaftGroup {
     }
 
     /// Handles a batch of results from the corruption scan.
-    pub fn on_corruption_scan(&mut self, ctx: &mut GroupContext, step: u64, reply: StorageResult) {
+    pub fn on_corruption_scan(
+        &mut self,
+        ctx: &mut GroupContext,
+        step_id: u64,
+        reply: StorageResult,
+    ) {
         let repair = self.row_repair.as_mut();
-        let Some(repair) = repair.filter(|repair| repair.step == RepairStep::Scanning(step)) else {
+        let Some(repair) = repair.filter(|repair| repair.step == RepairStep::Scanning(step_id))
+        else {
             return;
         };
         repair.pause(ctx, REPAIR_STEP_DELAY_MS);
@@ -296,15 +307,15 @@ impl RaftGroup {
         self.execute_actions(ctx);
     }
 
-    /// Overwrites a corrupt row with the version fetched from another replica.
+    /// Overwrites a corrupt row with the copy fetched from another replica.
     pub fn on_row_fetched(&mut self, ctx: &mut GroupContext, rpc_id: u64, row: FetchedRow) {
         let Some(repair) = &mut self.row_repair else {
             return;
         };
-        let RepairStep::Fetching(requested, key) = &repair.step else {
+        let RepairStep::Fetching(expected_rpc_id, key) = &repair.step else {
             return;
         };
-        if *requested != rpc_id {
+        if *expected_rpc_id != rpc_id {
             return;
         }
         let key = key.clone();
@@ -314,15 +325,15 @@ impl RaftGroup {
             FetchedRow::Absent => update.deleted_keys.push(key.clone()),
             FetchedRow::Unavailable => return repair.pause(ctx, REPAIR_STEP_DELAY_MS),
         }
-        let step = (ctx.rng)();
-        repair.step = RepairStep::Writing(step, key);
+        let step_id = (ctx.rng)();
+        repair.step = RepairStep::Writing(step_id, key);
         self.flush_commit(ctx);
         let mut batch = PendingCommit::new(self.core.id);
         batch.commit.snapshot_update = Some(Box::new(update));
         batch.commit.can_defer_sync = false;
         ctx.submit_to_store(
             StrictStoreRequest::Commit(batch.commit),
-            Job::WriteRepairedRow(self.core.id, step),
+            Job::WriteRepairedRow(self.core.id, step_id),
         );
     }
 
@@ -339,17 +350,17 @@ impl RaftGroup {
         repair.pause(ctx, 0);
         (repair.last_progress_ms, repair.fetch_attempts) = (ctx.now_ms(), 0);
         repair.corrupt_keys.remove(&key);
-        let released = repair.release(Some(&key));
+        let released_requests = repair.release(Some(&key));
         repair.recently_repaired.insert(key, repair.last_progress_ms);
-        for pending in released {
+        for pending in released_requests {
             self.dispatch_request(ctx, pending);
         }
         self.advance_row_repair(ctx);
         self.execute_actions(ctx);
     }
 
-    /// Serves a row to a replica that is repairing it, provided that this replica has reached index
-    /// `applied`.
+    /// Serves a row to a peer whose own copy is corrupt, provided that the local store has applied
+    /// the log up to index `applied`.
     pub fn on_row_request(
         &mut self,
         ctx: &mut GroupContext,
@@ -361,7 +372,11 @@ impl RaftGroup {
             self.core.store_applied.0 >= applied || is_planted(PlantedBug::RepairedWithStaleRow);
         if self.snapshot.is_some() || !is_recent_enough {
             let row = FetchedRow::Unavailable;
-            return ctx.message(from, self.core.id, SnapshotMessage::RowResponse { rpc_id, row });
+            return ctx.send_snapshot_message(
+                from,
+                self.core.id,
+                SnapshotMessage::RowResponse { rpc_id, row },
+            );
         }
         let group = self.core.id;
         let read = StrictStoreRequest::Read { group, key: key.clone(), request_id: None };
@@ -404,5 +419,5 @@ pub(crate) fn on_row_read(
         _ => FetchedRow::Unavailable,
     };
     let rpc_id = to.rpc_id;
-    ctx.message(to.node, group, SnapshotMessage::RowResponse { rpc_id, row });
+    ctx.send_snapshot_message(to.node, group, SnapshotMessage::RowResponse { rpc_id, row });
 }

@@ -72,7 +72,8 @@ pub(crate) struct SnapshotTransfer {
     missing: Option<MissingState>,
     /// True if all old items are deleted and none has been written since.
     is_cleared: bool,
-    /// True if the store had applied all submitted entries when the remaining keys were requested.
+    /// True if the store had applied all submitted log entries when it was last asked to list the
+    /// old items to delete.
     was_store_caught_up: bool,
     /// The member that serves the pages, for as long as it responds.
     source: Option<NodeId>,
@@ -86,14 +87,16 @@ pub(crate) struct SnapshotTransfer {
     submitted_index: Index,
     /// The highest index that may be applied before the next page arrives.
     apply_limit: Index,
-    buffered: VecDeque<Arc<Entry>>,
+    buffered_entries: VecDeque<Arc<Entry>>,
     buffered_bytes: usize,
     /// Whether the leader designated this member a witness, with the leader's applied index at that
     /// time.
     announced_witness_role: Option<(Index, bool)>,
-    /// How long the member has waited to learn whether it is a witness, since its last request.
+    /// How long the member has waited to learn whether it is a witness (log-only voter) since it
+    /// last requested the group state, in milliseconds.
     role_wait_ms: u64,
-    /// True if the member needs only the group state, after which its log restarts.
+    /// True if the member needs only the group's metadata and no items, in order to restart its log
+    /// at the snapshot index.
     needs_state_only: bool,
     /// True if the member is a witness with nothing left to transfer.
     is_idle_witness: bool,
@@ -116,7 +119,7 @@ impl SnapshotTransfer {
             failed_attempts: 0,
             submitted_index,
             apply_limit,
-            buffered: VecDeque::new(),
+            buffered_entries: VecDeque::new(),
             buffered_bytes: 0,
             announced_witness_role: None,
             role_wait_ms: 0,
@@ -131,15 +134,15 @@ impl SnapshotTransfer {
         (!awaits_store && !self.is_idle_witness).then_some(self.due_ms)
     }
 
-    /// Buffers committed entries, and returns those that may be applied now. A witness has no
-    /// items, so it applies all of them.
+    /// Buffers committed entries, and returns the entries that may be applied now. A witness
+    /// (log-only voter) may apply all entries immediately.
     pub fn buffer_entries(
         &mut self,
         entries: Vec<Arc<Entry>>,
         is_witness: bool,
     ) -> Vec<Arc<Entry>> {
         self.buffered_bytes += entries.iter().map(|entry| raft::size_bytes(entry)).sum::<usize>();
-        self.buffered.extend(entries);
+        self.buffered_entries.extend(entries);
         if is_witness {
             return self.release(Index::MAX);
         }
@@ -154,13 +157,13 @@ impl SnapshotTransfer {
     }
 
     fn release(&mut self, up_to: Index) -> Vec<Arc<Entry>> {
-        let mut released = Vec::new();
-        while let Some(entry) = self.buffered.pop_front_if(|entry| entry.index <= up_to) {
+        let mut released_entries = Vec::new();
+        while let Some(entry) = self.buffered_entries.pop_front_if(|entry| entry.index <= up_to) {
             self.buffered_bytes -= raft::size_bytes(&entry);
             self.submitted_index = entry.index;
-            released.push(entry);
+            released_entries.push(entry);
         }
-        released
+        released_entries
     }
 
     /// Returns true if the next step moves items and so counts towards
@@ -212,7 +215,8 @@ impl RaftGroup {
     pub fn is_witness(&self) -> Option<bool> {
         let from_log = self.core.raft.is_witness();
         match self.snapshot.as_ref().and_then(|transfer| transfer.announced_witness_role) {
-            // A log that lags behind the leader's announcement may describe an earlier membership.
+            // Prefer the role that the leader announced: a lagging local log may describe an
+            // earlier membership.
             Some((index, from_leader)) if from_log.is_none() || self.core.commit_index < index => {
                 Some(from_leader)
             }
@@ -234,8 +238,8 @@ impl RaftGroup {
                     self.discard_replica(ctx);
                     if let Some(transfer) = &mut self.snapshot {
                         transfer.announced_witness_role = Some((applied.0, is_witness));
-                        // A state-only page may be in flight, and must not be mistaken for a
-                        // complete snapshot.
+                        // Never clear the flag here: a page without items may be in flight, and
+                        // must not be mistaken for a complete snapshot.
                         transfer.needs_state_only |= is_witness;
                     }
                     self.advance_snapshot(ctx);
@@ -285,7 +289,7 @@ impl RaftGroup {
         let mut transfer = SnapshotTransfer::new(MissingState::Everything, self.core.commit_index);
         if let Some(previous) = self.snapshot.take() {
             transfer.submitted_index = previous.submitted_index;
-            transfer.buffered = previous.buffered;
+            transfer.buffered_entries = previous.buffered_entries;
             transfer.buffered_bytes = previous.buffered_bytes;
         }
         self.snapshot = Some(transfer);
@@ -374,8 +378,9 @@ impl RaftGroup {
                 );
             }
             Some(MissingState::Everything) if is_removed => self.leave(ctx),
-            // The leader will shortly announce whether this member is a witness, unless the member
-            // has discarded that entry. In that case, request the group state after a timeout.
+            // Wait for the leader to announce whether this member is a witness (log-only voter).
+            // Request the group state after a timeout, in case the member has discarded the
+            // membership entry.
             Some(MissingState::Everything) if is_witness.is_none() => {
                 transfer.role_wait_ms = (transfer.role_wait_ms + RETRY_DELAY_MS) % PAGE_TIMEOUT_MS;
                 if transfer.role_wait_ms == 0 && self.core.raft.leader().is_some() {
@@ -474,15 +479,20 @@ impl RaftGroup {
         transfer.due_ms = ctx.now_ms() + PAGE_TIMEOUT_MS;
         let request =
             SnapshotMessage::PageRequest { rpc_id, from, applied: transfer.submitted_index };
-        ctx.message(source, self.core.id, request);
+        ctx.send_snapshot_message(source, self.core.id, request);
     }
 
     /// Deletes the next batch of old items that the store has listed, or continues the transfer if
     /// none remain.
-    pub fn on_keys_to_delete(&mut self, ctx: &mut GroupContext, step: u64, reply: StorageResult) {
+    pub fn on_keys_to_delete(
+        &mut self,
+        ctx: &mut GroupContext,
+        step_id: u64,
+        reply: StorageResult,
+    ) {
         let transfer = self.snapshot.as_mut();
         let Some(transfer) =
-            transfer.filter(|transfer| transfer.step == SnapshotStep::AwaitingStore(step))
+            transfer.filter(|transfer| transfer.step == SnapshotStep::AwaitingStore(step_id))
         else {
             return;
         };
@@ -532,9 +542,9 @@ impl RaftGroup {
             let Some((rpc_id, keeps_log_tail)) = installed.filter(|_| transfer.is_cleared) else {
                 return;
             };
-            transfer.buffered.retain(|entry| entry.index > applied);
+            transfer.buffered_entries.retain(|entry| entry.index > applied);
             transfer.buffered_bytes =
-                transfer.buffered.iter().map(|entry| raft::size_bytes(entry)).sum();
+                transfer.buffered_entries.iter().map(|entry| raft::size_bytes(entry)).sum();
             transfer.submitted_index = applied;
             self.core.commit_index = self.core.commit_index.max(applied);
             self.core.state = page.state.clone();
@@ -570,7 +580,7 @@ impl RaftGroup {
             Some(MissingState::Entries { .. }) => Index::MAX,
             _ => applied.max(transfer.submitted_index),
         };
-        let released = transfer.release(transfer.apply_limit);
+        let released_entries = transfer.release(transfer.apply_limit);
         (page.dedup_records.iter()).for_each(|record| self.dedup_usage.add(record));
         let update = SnapshotUpdate {
             state,
@@ -582,7 +592,7 @@ impl RaftGroup {
             missing: transfer.missing.clone(),
         };
         self.commit_snapshot_update(ctx, update, raft_write_id);
-        self.queue_for_apply(released);
+        self.queue_for_apply(released_entries);
     }
 
     /// Queues a store commit for a snapshot update, ordered after all earlier changes.
@@ -593,12 +603,12 @@ impl RaftGroup {
         raft_write_id: Option<u64>,
     ) {
         self.flush_commit(ctx);
-        let step = (ctx.rng)();
+        let step_id = (ctx.rng)();
         if let Some(transfer) = &mut self.snapshot {
-            transfer.step = SnapshotStep::AwaitingStore(step);
+            transfer.step = SnapshotStep::AwaitingStore(step_id);
         }
         let mut batch = PendingCommit::new(self.core.id);
-        batch.snapshot_step_id = step;
+        batch.snapshot_step_id = step_id;
         batch.commit.snapshot_update = Some(Box::new(update));
         batch.commit.can_defer_sync = false;
         batch.raft_write_id = raft_write_id;
@@ -606,10 +616,10 @@ impl RaftGroup {
     }
 
     /// Continues or completes the transfer after the store has committed a snapshot update.
-    pub fn on_snapshot_update_stored(&mut self, ctx: &mut GroupContext, step: u64) {
+    pub fn on_snapshot_update_stored(&mut self, ctx: &mut GroupContext, step_id: u64) {
         let transfer = self.snapshot.as_mut();
         let Some(transfer) =
-            transfer.filter(|transfer| transfer.step == SnapshotStep::AwaitingStore(step))
+            transfer.filter(|transfer| transfer.step == SnapshotStep::AwaitingStore(step_id))
         else {
             return;
         };
@@ -619,9 +629,9 @@ impl RaftGroup {
             ctx.left_groups.push(self.core.id);
         } else if transfer.missing.is_none() {
             ctx.active_snapshots.remove(&self.core.id);
-            let buffered = transfer.release(Index::MAX);
+            let buffered_entries = transfer.release(Index::MAX);
             self.snapshot = None;
-            self.queue_for_apply(buffered);
+            self.queue_for_apply(buffered_entries);
             let now_ms = ctx.now_ms();
             self.core.raft.set_has_full_state(now_ms, true, &mut self.core.actions);
             if self.core.raft.can_serve() {

@@ -15,11 +15,12 @@ use crate::groups::group::RaftGroup;
 use crate::storage::StoredGroup;
 use crate::well_formed::{MAX_MEMBERS, in_range};
 
-/// How long a status check waits for live peers, in milliseconds. They respond from memory.
+/// How long a replication status check waits for live peers, in milliseconds. Short, because peers
+/// respond from memory.
 const STATUS_TIMEOUT_MS: u64 = 1_000;
 
 /// How long a group counts as leaderless after a request timed out waiting for a leader, in
-/// milliseconds. Clients retry sooner.
+/// milliseconds. Longer than the retry interval of clients.
 const LEADERLESS_WINDOW_MS: u64 = 60_000;
 
 /// The state of one member's replica of a group, as reported to other nodes.
@@ -54,8 +55,8 @@ pub struct UnderReplicated {
 #[derive(Debug, Default)]
 pub(crate) struct StatusChecks {
     /// The id of the most recently started status check.
-    last_started: u64,
-    last_finished: u64,
+    last_started_id: u64,
+    last_finished_id: u64,
     deadline_ms: u64,
     pending_nodes: BTreeSet<NodeId>,
     reports_by_member: BTreeMap<Member, Vec<ReplicaReport>>,
@@ -129,8 +130,8 @@ fn is_quorum(
     is_present: impl Fn(&Member) -> bool,
 ) -> bool {
     let has_majority = |voters: &[Member]| {
-        let present = voters.iter().filter(|voter| is_present(voter));
-        present.count() * 2 > voters.len()
+        let present_voters = voters.iter().filter(|voter| is_present(voter));
+        present_voters.count() * 2 > voters.len()
     };
     has_majority(voters) && (outgoing_voters.is_empty() || has_majority(outgoing_voters))
 }
@@ -162,16 +163,17 @@ fn possible_memberships<'h>(replicas: &[ReportedReplica<'h>]) -> Vec<&'h Replica
     let Some(newest) = newest_report(replicas) else {
         return Vec::new();
     };
-    let is_same = |view: &ReplicaReport| {
-        view.voters == newest.voters && view.outgoing_voters == newest.outgoing_voters
+    let is_same = |report: &ReplicaReport| {
+        report.voters == newest.voters && report.outgoing_voters == newest.outgoing_voters
     };
-    let has_newest =
-        |member: &Member| replicas.iter().any(|(other, view)| *other == member && is_same(view));
+    let has_newest = |member: &Member| {
+        replicas.iter().any(|(other, report)| *other == member && is_same(report))
+    };
     if newest.has_quorum(has_newest) {
         return vec![newest];
     }
-    let views = replicas.iter().map(|(_, view)| *view);
-    views.filter(|view| !view.voters.is_empty()).collect()
+    let membership_reports = replicas.iter().map(|(_, report)| *report);
+    membership_reports.filter(|report| !report.voters.is_empty()).collect()
 }
 
 /// Returns true if these replicas form a quorum and at least one has full state.
@@ -195,8 +197,9 @@ fn assess_partition(
     let voters = newest.map_or(&[][..], |newest| &newest.voters);
     // A replica rebuilt after a disk loss counts only once its member is a voter in every possible
     // membership.
-    let views = possible_memberships(&replicas);
-    let is_full_voter = |member: &Member| views.iter().all(|view| view.is_full_voter(member));
+    let membership_reports = possible_memberships(&replicas);
+    let is_full_voter =
+        |member: &Member| membership_reports.iter().all(|report| report.is_full_voter(member));
     let has_replica = |node: &NodeId| {
         let mut replicas = replicas.iter().filter(|(_, report)| report.has_full_state);
         replicas.any(|(member, _)| member.node == *node && is_full_voter(member))
@@ -214,7 +217,8 @@ fn assess_partition(
         None => initial_nodes.chain(primaries.iter().copied()).collect(),
     };
     let has_reported = |node: &NodeId| reports_by_member.keys().any(|member| member.node == *node);
-    // A witness is not expected to have items.
+    // Do not report witnesses (log-only voters) as missing replicas: they are not expected to have
+    // items.
     let witnesses = newest.map_or(&[][..], |newest| &newest.witnesses);
     let is_witness =
         |node: &NodeId| witnesses.iter().any(|witness| witness.node == *node) && has_reported(node);
@@ -231,30 +235,30 @@ impl RaftGroups {
         let running = groups.filter(|group| !group.is_leaving && !group.core.raft.is_removed());
         let dormant = self.dormant_groups.values().map(ReplicaReport::from_stored);
         // Cloned replicas report no voters, so that they never form a quorum.
-        let cloned = self.cloned_groups.values().map(|stored| ReplicaReport {
+        let cloned_reports = self.cloned_groups.values().map(|stored| ReplicaReport {
             voters: Vec::new(),
             outgoing_voters: Vec::new(),
             ..ReplicaReport::from_stored(stored)
         });
         let reports = running.map(ReplicaReport::from_group).chain(dormant);
-        let mut reports: Vec<ReplicaReport> = reports.chain(cloned).collect();
+        let mut reports: Vec<ReplicaReport> = reports.chain(cloned_reports).collect();
         reports.sort_unstable_by_key(|report| report.group);
         reports
     }
 
     /// Requests replica reports from all live peers, unless a status check is already running.
     pub(crate) fn start_status_check(&mut self) {
-        if self.status_checks.last_started > self.status_checks.last_finished {
+        if self.status_checks.last_started_id > self.status_checks.last_finished_id {
             return;
         }
         let me = self.ctx.me.node;
         let nodes = self.bootstrap.target_layout().nodes.iter();
-        let others = nodes.filter(|node| **node != me && !self.ctx.down_nodes.contains(node));
-        self.status_checks.pending_nodes = others.copied().collect();
-        self.status_checks.last_started += 1;
+        let live_peers = nodes.filter(|node| **node != me && !self.ctx.down_nodes.contains(node));
+        self.status_checks.pending_nodes = live_peers.copied().collect();
+        self.status_checks.last_started_id += 1;
         self.status_checks.deadline_ms = self.ctx.now_ms() + STATUS_TIMEOUT_MS;
         self.status_checks.reports_by_member.clear();
-        let check_id = self.status_checks.last_started;
+        let check_id = self.status_checks.last_started_id;
         let request_for = |node: &NodeId| (*node, BootstrapMessage::StatusRequest { check_id });
         let messages: OutgoingMessages =
             self.status_checks.pending_nodes.iter().map(request_for).collect();
@@ -280,7 +284,7 @@ impl RaftGroups {
         check_id: u64,
         reports: Vec<ReplicaReport>,
     ) {
-        if check_id == self.status_checks.last_started
+        if check_id == self.status_checks.last_started_id
             && self.status_checks.pending_nodes.remove(&from.node)
         {
             self.status_checks.reports_by_member.insert(from, reports);
@@ -291,11 +295,11 @@ impl RaftGroups {
     /// Completes the status check once all live peers have responded or the deadline has passed.
     pub(crate) fn try_finish_status_check(&mut self) {
         let checks = &mut self.status_checks;
-        let down = &self.ctx.down_nodes;
+        let down_nodes = &self.ctx.down_nodes;
         let has_timed_out = self.ctx.now.monotonic_ms >= checks.deadline_ms;
         let is_complete =
-            has_timed_out || checks.pending_nodes.iter().all(|node| down.contains(node));
-        if checks.last_started == checks.last_finished || !is_complete {
+            has_timed_out || checks.pending_nodes.iter().all(|node| down_nodes.contains(node));
+        if checks.last_started_id == checks.last_finished_id || !is_complete {
             return;
         }
         let mut reports_by_member = std::mem::take(&mut self.status_checks.reports_by_member);
@@ -309,19 +313,19 @@ impl RaftGroups {
             assess_partition(*partition, primaries, initial_nodes, &reports_by_member)
         });
         self.status_checks.under_replicated = under_replicated.collect();
-        self.status_checks.last_finished = self.status_checks.last_started;
+        self.status_checks.last_finished_id = self.status_checks.last_started_id;
     }
 
     /// Returns the id of the status check that [`Event::CheckStatus`](crate::groups::Event::CheckStatus)
     /// started or joined.
     pub fn last_status_check(&self) -> u64 {
-        self.status_checks.last_started
+        self.status_checks.last_started_id
     }
 
-    /// Returns the under-replicated partitions found by this status check or a later one, or `None`
-    /// while it is running.
+    /// Returns the under-replicated partitions found by status check `check_id` or a later check,
+    /// or `None` while that check is running.
     pub fn under_replicated(&self, check_id: u64) -> Option<&[UnderReplicated]> {
-        (self.status_checks.last_finished >= check_id)
+        (self.status_checks.last_finished_id >= check_id)
             .then_some(&self.status_checks.under_replicated[..])
     }
 
@@ -329,12 +333,12 @@ impl RaftGroups {
     /// recently timed out waiting for a leader. An idle group with a quorum does not count, since
     /// it elects a leader on demand.
     pub fn leaderless_group_count(&self) -> usize {
-        let (me, down) = (self.ctx.me, &self.ctx.down_nodes);
+        let (me, down_nodes) = (self.ctx.me, &self.ctx.down_nodes);
         let is_up = |member: &Member| {
             if member.node == me.node {
                 *member == me
             } else {
-                !down.contains(&member.node) && self.layout.has_current_store_id(member)
+                !down_nodes.contains(&member.node) && self.layout.has_current_store_id(member)
             }
         };
         let is_stuck = |group: &RaftGroup| {
@@ -352,8 +356,8 @@ impl RaftGroups {
         });
         let dormant = self.dormant_groups.values().map(newest_members);
         let dormant = dormant.filter(|members| !members.voters.is_empty());
-        let stuck =
+        let groups_without_quorum =
             dormant.filter(|members| !is_quorum(&members.voters, &members.outgoing_voters, is_up));
-        running.filter(|group| is_stuck(group)).count() + stuck.count()
+        running.filter(|group| is_stuck(group)).count() + groups_without_quorum.count()
     }
 }

@@ -19,9 +19,9 @@ use crate::groups::group::RaftGroup;
 use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
 use crate::request::WriteOutcome;
 
-/// The size limit of a node's deduplication records. The store deletes expired ones gradually and
-/// may hold twice as much, 1 GiB. Records from before startup are not counted; they expire once
-/// overdue, when their group has a leader.
+/// The size limit of a node's deduplication records. The store deletes expired records gradually
+/// and may hold twice as much, 1 GiB. Records from before startup are not counted, and expire only
+/// by age once their group has a leader.
 pub(crate) const MAX_DEDUP_BYTES: usize = 512 << 20;
 /// The size of a deduplication record excluding its value, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 96;
@@ -44,8 +44,9 @@ pub(crate) struct DedupUsage {
 }
 
 impl DedupUsage {
-    /// Creates the accounting at startup. The stored records are unknown, but the horizon bounds
-    /// their timestamps, because a later write would have advanced it.
+    /// Creates the size accounting at startup, when the stored deduplication records are unknown.
+    /// No record is more than [`MAX_RECORD_AGE_US`] newer than the expiry cutoff
+    /// `dedup_horizon_us`, because a later write would have advanced the cutoff.
     pub fn from_horizon(dedup_horizon_us: u64) -> Self {
         let newest_us = dedup_horizon_us.checked_add(MAX_RECORD_AGE_US);
         let newest_us = newest_us.filter(|_| dedup_horizon_us != 0);
@@ -55,9 +56,9 @@ impl DedupUsage {
         }
     }
 
-    /// Returns a new deduplication horizon if some records are overdue, or else `None`. Requests
-    /// older than the horizon are rejected, so it never passes the newest possible record (see
-    /// [`Self::from_horizon`]), even if the clock is far ahead.
+    /// Returns a new expiry cutoff if some deduplication records are past their retention, or else
+    /// `None`. Requests older than the cutoff are rejected, so the cutoff never passes the newest
+    /// possible record (see [`Self::from_horizon`]), even if the clock is far ahead.
     fn overdue_horizon(&self, time_us: u64) -> Option<u64> {
         let older_than =
             |age_us| self.buckets.range(..time_us.saturating_sub(age_us) / BUCKET_WIDTH_US);
@@ -78,11 +79,11 @@ impl DedupUsage {
         self.bytes += bytes;
     }
 
-    /// Removes the buckets of requests first sent before this time.
+    /// Stops counting the deduplication records of requests first sent before `before_us`.
     pub fn expire_before(&mut self, before_us: u64) {
-        let retained = self.buckets.split_off(&(before_us / BUCKET_WIDTH_US));
-        let expired = std::mem::replace(&mut self.buckets, retained);
-        self.bytes -= expired.values().sum::<usize>();
+        let retained_buckets = self.buckets.split_off(&(before_us / BUCKET_WIDTH_US));
+        let expired_buckets = std::mem::replace(&mut self.buckets, retained_buckets);
+        self.bytes -= expired_buckets.values().sum::<usize>();
     }
 }
 
@@ -144,9 +145,11 @@ impl DedupLimiter {
 fn request_dedup_expiry(group: &mut RaftGroup, ctx: &mut GroupContext, before_us: u64) {
     match group.core.raft.leader() {
         _ if group.core.is_leader => expire_before(group, ctx, before_us),
-        Some(leader) => {
-            ctx.control(leader.node, group.core.id, ControlMessage::ExpireResponses { before_us })
-        }
+        Some(leader) => ctx.send_control(
+            leader.node,
+            group.core.id,
+            ControlMessage::ExpireResponses { before_us },
+        ),
         // Without a leader, the expiry is left to a later check.
         None => {}
     }
@@ -173,8 +176,8 @@ mod tests {
         let usage = DedupUsage::from_horizon(dedup_horizon_us);
         assert_eq!(usage.overdue_horizon(newest_us + DEDUP_RETENTION_US), None);
         assert_eq!(usage.overdue_horizon(u64::MAX), Some(newest_us + BUCKET_WIDTH_US));
-        // These horizons belong to a group that was never written to and a group that the member
-        // has left.
+        // Nothing expires in a group that was never written to (cutoff 0) or that the member has
+        // left (cutoff `u64::MAX`).
         for dedup_horizon_us in [0, u64::MAX] {
             assert_eq!(DedupUsage::from_horizon(dedup_horizon_us).overdue_horizon(u64::MAX), None);
         }

@@ -45,7 +45,8 @@ use read_index::BatchedRead;
 use response_queue::{PendingResponse, ReadRound};
 
 /// How often a group with write traffic expires old deduplication records, in microseconds. Rare
-/// enough that the entries are negligible, and frequent enough that each removes few records.
+/// enough that the extra log entries are negligible, and frequent enough that each expiry removes
+/// few records.
 pub(super) const DEDUP_EXPIRY_INTERVAL_US: u64 = 60 * 1_000_000;
 
 /// How many parked requests a leader resumes at a time as backpressure eases.
@@ -115,7 +116,7 @@ impl RaftGroup {
                 let reply = MemberReply::NotLeader { leader, may_have_applied: false };
                 return ctx.reply(pending.sender, reply);
             }
-            // The first parked request has already triggered an election.
+            // Do not request another election: the first waiting request has already triggered one.
             _ if !self.core.parked_requests.is_empty() => {}
             Some(node) => self.core.raft.on_node_down(ctx.now_ms(), node, &mut self.core.actions),
             None => self.core.request_election(ctx),
@@ -149,9 +150,9 @@ impl RaftGroup {
         // Resume in batches, because each request needs another store read.
         let is_idle = self.core.last_proposed_index <= self.core.commit_index;
         let batch_size = if is_idle { usize::MAX } else { RESUME_BATCH_SIZE };
-        let remaining =
+        let still_parked =
             self.core.parked_requests.split_off(batch_size.min(self.core.parked_requests.len()));
-        for pending in std::mem::replace(&mut self.core.parked_requests, remaining) {
+        for pending in std::mem::replace(&mut self.core.parked_requests, still_parked) {
             self.dispatch_request(ctx, pending);
         }
     }
@@ -199,7 +200,8 @@ impl RaftGroup {
             return self.evaluate_request(ctx, LoadedRequest::without_read(pending, item), None);
         }
         let group_version = match pending.request.kind {
-            // Only read-only transactions need the group version.
+            // Skip looking up the group's latest version for a plain read: only read-only
+            // transactions need that version.
             RequestKind::Get => Version(0),
             _ => self.core.overlay.version(self.core.commit_index),
         };
@@ -216,7 +218,7 @@ impl RaftGroup {
         (item, group_version): (Option<Item>, Version),
     ) {
         let item = item.map(|item| Item { state: None, ..item });
-        let ready = PendingResponse {
+        let pending_response = PendingResponse {
             sender: pending.sender,
             response: match pending.request.kind {
                 RequestKind::Get => Response::Item(item),
@@ -225,13 +227,13 @@ impl RaftGroup {
             is_logged: false,
         };
         match round.ok_or_else(|| self.usable_leadership_ack(ctx)) {
-            Ok(round) => self.core.respond_after(ctx, 0, round, ready),
-            Err(None) => self.respond_after_next_round(ctx, ready),
+            Ok(round) => self.core.respond_after(ctx, 0, round, pending_response),
+            Err(None) => self.respond_after_next_round(ctx, pending_response),
             Err(Some(ack)) => ctx.read_index.add(BatchedRead {
                 group: self.core.id,
                 epoch: self.core.epoch,
                 ack,
-                ready,
+                pending_response,
             }),
         }
     }
@@ -239,10 +241,10 @@ impl RaftGroup {
     pub(super) fn respond_after_next_round(
         &mut self,
         ctx: &mut GroupContext,
-        ready: PendingResponse,
+        pending_response: PendingResponse,
     ) {
         let round = self.core.responses.next_round();
-        self.core.respond_after(ctx, 0, round, ready);
+        self.core.respond_after(ctx, 0, round, pending_response);
     }
 
     /// Handles the store's reply for a client read.
@@ -257,8 +259,9 @@ impl RaftGroup {
             _ if epoch != self.core.epoch => self.dispatch_request(ctx, pending),
             Err(error) => reject(ctx, &pending, error.into()),
             Ok(reply) => {
-                let newer = self.core.overlay.item(&pending.request.key, self.core.commit_index);
-                let item = newer.map_or_else(|| reply.into_item().0, |(_, item)| item);
+                let overlay_item =
+                    self.core.overlay.item(&pending.request.key, self.core.commit_index);
+                let item = overlay_item.map_or_else(|| reply.into_item().0, |(_, item)| item);
                 self.complete_read(ctx, pending, round, item);
             }
         }
@@ -282,8 +285,9 @@ impl RaftGroup {
             Err(error) => reject(ctx, &pending, error.into()),
             Ok(reply) => {
                 let (stored_item, dedup_record) = reply.into_item();
-                let loaded = LoadedRequest { pending, stored_item, dedup_record, read_job: job };
-                self.evaluate_request(ctx, loaded, None);
+                let loaded_request =
+                    LoadedRequest { pending, stored_item, dedup_record, read_job: job };
+                self.evaluate_request(ctx, loaded_request, None);
                 return self.execute_actions(ctx);
             }
         }
@@ -291,16 +295,17 @@ impl RaftGroup {
         self.execute_actions(ctx);
     }
 
-    /// Evaluates a request, and releases its store read unless it must wait for a module.
-    /// `module_run` is the module's result, if available.
+    /// Evaluates a request. Unless the request must wait for the table's module, also ends its
+    /// store read, so that applied writes can be evicted from memory. `module_run` is the module's
+    /// result, if available.
     pub(super) fn evaluate_request(
         &mut self,
         ctx: &mut GroupContext,
-        loaded: LoadedRequest,
+        loaded_request: LoadedRequest,
         module_run: Option<&OperationRun>,
     ) {
-        let read_job = loaded.read_job;
-        if !self.run_evaluation(ctx, loaded, module_run) {
+        let read_job = loaded_request.read_job;
+        if !self.run_evaluation(ctx, loaded_request, module_run) {
             self.core.overlay.end_read(read_job);
         }
     }
@@ -310,32 +315,33 @@ impl RaftGroup {
     fn run_evaluation(
         &mut self,
         ctx: &mut GroupContext,
-        mut loaded: LoadedRequest,
+        mut loaded_request: LoadedRequest,
         module_run: Option<&OperationRun>,
     ) -> bool {
-        if self.purge.targets_dropped_table(&self.core, &loaded.pending) {
-            reject(ctx, &loaded.pending, Rejection::TableDropped);
+        if self.purge.targets_dropped_table(&self.core, &loaded_request.pending) {
+            reject(ctx, &loaded_request.pending, Rejection::TableDropped);
             return false;
         }
         if !self.derivations.sync(
             &mut self.core,
             &self.purge,
             ctx,
-            loaded.pending.request.key.table(),
+            loaded_request.pending.request.key.table(),
         ) {
-            self.core.park(ctx, loaded.pending);
+            self.core.park(ctx, loaded_request.pending);
             return false;
         }
-        let coordinator_timed_out = self.coordinator_timed_out(ctx, &loaded.pending.request.kind);
+        let coordinator_timed_out =
+            self.coordinator_timed_out(ctx, &loaded_request.pending.request.kind);
         loop {
-            let request = &loaded.pending.request;
+            let request = &loaded_request.pending.request;
             let overlay_item = self.core.overlay.item(&request.key, Index::MAX);
-            let (observed_index, newest) = match &overlay_item {
+            let (observed_index, latest_item) = match &overlay_item {
                 Some((index, item)) => (*index, item.as_ref()),
-                None => (0, loaded.stored_item.as_ref()),
+                None => (0, loaded_request.stored_item.as_ref()),
             };
-            let (dedup_index, dedup_record) = self.find_dedup_record(ctx, &loaded);
-            let base = self.evaluation_context(ctx, newest);
+            let (dedup_index, dedup_record) = self.find_dedup_record(ctx, &loaded_request);
+            let base = self.evaluation_context(ctx, latest_item);
             let mut current =
                 EvaluationContext { dedup_record, module_run, coordinator_timed_out, ..base };
             if is_planted(PlantedBug::DedupExpiredLocally) {
@@ -343,7 +349,7 @@ impl RaftGroup {
             }
             match evaluate::evaluate(request, &current) {
                 Evaluation::Expired => {
-                    if !self.propose_expiry(ctx, &request.key, newest) {
+                    if !self.propose_expiry(ctx, &request.key, latest_item) {
                         break;
                     }
                 }
@@ -353,12 +359,17 @@ impl RaftGroup {
                     }
                 }
                 Evaluation::RunOperation => {
-                    let item = newest.cloned();
-                    self.run_operation(ctx, loaded, item.as_ref());
+                    let item = latest_item.cloned();
+                    self.run_operation(ctx, loaded_request, item.as_ref());
                     return true;
                 }
                 Evaluation::Propose { write, returned_item: current } => {
-                    if !self.propose_and_respond(ctx, &loaded.pending, (write, newest), current) {
+                    if !self.propose_and_respond(
+                        ctx,
+                        &loaded_request.pending,
+                        (write, latest_item),
+                        current,
+                    ) {
                         break;
                     }
                     return false;
@@ -367,35 +378,37 @@ impl RaftGroup {
                     let observed_index = observed_index.max(dedup_index);
                     self.core.respond_when_confirmed(
                         ctx,
-                        loaded.pending.sender,
+                        loaded_request.pending.sender,
                         observed_index,
                         response,
                     );
                     return false;
                 }
-                prerequisite => match self.handle_prerequisite(ctx, loaded.pending, prerequisite) {
-                    Some(pending) => loaded.pending = pending,
-                    None => return false,
-                },
+                prerequisite => {
+                    match self.handle_prerequisite(ctx, loaded_request.pending, prerequisite) {
+                        Some(pending) => loaded_request.pending = pending,
+                        None => return false,
+                    }
+                }
             }
         }
-        // A proposal was rejected because of backpressure.
-        self.core.park(ctx, loaded.pending);
+        // Queue the request for later: a proposal was rejected because of backpressure.
+        self.core.park(ctx, loaded_request.pending);
         false
     }
 
-    /// Returns the request's deduplication record, if any, with its log index if it comes from the
-    /// overlay and 0 otherwise.
+    /// Returns a log index and the request's deduplication record, if any. The index is that of the
+    /// recent in-memory write that holds the record, or 0 if there is no such write.
     fn find_dedup_record<'a>(
         &'a self,
         ctx: &GroupContext,
-        loaded: &'a LoadedRequest,
+        loaded_request: &'a LoadedRequest,
     ) -> (Index, Option<&'a DedupRecord>) {
-        let request = &loaded.pending.request;
+        let request = &loaded_request.pending.request;
         let (index, dedup_record) =
             match self.core.overlay.dedup_record(&request.key, request.attempt.request_id) {
                 Some((index, dedup_record)) => (index, Some(dedup_record)),
-                None => (0, loaded.dedup_record.as_ref()),
+                None => (0, loaded_request.dedup_record.as_ref()),
             };
         let skips_dedup =
             request.attempt.is_first && is_planted(PlantedBug::LateFirstAttemptApplied);
@@ -438,13 +451,13 @@ impl RaftGroup {
         let Some(index) = self.propose_write(ctx, write, rows) else {
             return false;
         };
-        let ready = PendingResponse {
+        let pending_response = PendingResponse {
             sender,
             response: Response::Written { outcome, returned_item },
             is_logged: true,
         };
         let required_index = if is_planted(PlantedBug::AnsweredUncommitted) { 0 } else { index };
-        self.core.respond_after(ctx, required_index, 0, ready);
+        self.core.respond_after(ctx, required_index, 0, pending_response);
         self.expire_old_dedup_records(ctx);
         true
     }
@@ -458,8 +471,8 @@ impl RaftGroup {
         })
     }
 
-    /// Proposes a command, and adds its writes to the overlay. Returns its index, or `None` under
-    /// backpressure.
+    /// Proposes a command, and adds its writes to the in-memory overlay of unapplied writes.
+    /// Returns the log index, or `None` under backpressure.
     pub(super) fn propose_command(
         &mut self,
         ctx: &GroupContext,
@@ -470,9 +483,9 @@ impl RaftGroup {
             return None;
         }
         let now_ms = ctx.now_ms();
-        let first = self.core.next_version();
+        let first_version = self.core.next_version();
         let index = self.core.propose(now_ms, command)?;
-        for (write, version) in writes.iter().zip((first.0..).map(Version)) {
+        for (write, version) in writes.iter().zip((first_version.0..).map(Version)) {
             if let Some(expires_at_us) = write.change.expires_at_us() {
                 let times_us = (write.written_at_us, expires_at_us);
                 self.leases.record_write(now_ms, version, times_us);
@@ -483,8 +496,9 @@ impl RaftGroup {
         Some(index)
     }
 
-    /// Proposes to raise the group's versions past `above`, and at least to the current time, so
-    /// that another bump is rarely needed. Returns false under backpressure.
+    /// Proposes to raise the group's next item version past `above`, and at least to the current
+    /// Unix time in microseconds, so that another increase is rarely needed. Returns false under
+    /// backpressure.
     fn propose_version_bump(&mut self, ctx: &GroupContext, above: Version) -> bool {
         let min_version = ctx.time_us.max(above.0);
         let offset = min_version.saturating_sub(self.core.raft.next_index());
@@ -532,8 +546,8 @@ impl RaftGroup {
         writes.is_empty() || self.propose_command(ctx, command, &writes).is_some()
     }
 
-    /// Collects the leader's state for evaluating a request on `item`. Single writes and transactions
-    /// both start from it, so a check in [`evaluate::evaluate`] gets its inputs here.
+    /// Collects the leader's state for evaluating a request on `item`. Supplies the inputs of
+    /// [`evaluate::evaluate`] for both single writes and transactions.
     pub(super) fn evaluation_context<'a>(
         &self,
         ctx: &GroupContext,

@@ -36,8 +36,8 @@ pub(crate) struct LoadedRequest {
     /// The item as read from the store.
     pub stored_item: Option<Item>,
     pub dedup_record: Option<DedupRecord>,
-    /// The job id of the store read, or 0 if there was none. The overlay retains later writes until
-    /// this read is released.
+    /// The job id of the store read, or 0 if there was none. The in-memory overlay of recent writes
+    /// retains later writes until this read has ended.
     pub read_job: u64,
 }
 
@@ -54,16 +54,16 @@ impl RaftGroup {
     pub(super) fn run_operation(
         &mut self,
         ctx: &mut GroupContext,
-        loaded: LoadedRequest,
+        loaded_request: LoadedRequest,
         item: Option<&Item>,
     ) {
-        let request = &loaded.pending.request;
+        let request = &loaded_request.pending.request;
         let Some(operation) = request.kind.operation() else {
             return;
         };
         let key = request.key.clone();
-        if let Some(waiting) = self.operation_queues.get_mut(&key) {
-            return waiting.push_back(loaded);
+        if let Some(queued_operations) = self.operation_queues.get_mut(&key) {
+            return queued_operations.push_back(loaded_request);
         }
         let call = OperationCall {
             operation: operation.clone(),
@@ -73,7 +73,10 @@ impl RaftGroup {
         };
         self.operation_queues.insert(key, VecDeque::new());
         let (epoch, base_version) = (self.core.epoch, item.map(|item| item.version));
-        ctx.call_module(call, Job::RunOperation { epoch, base_version, loaded: Box::new(loaded) });
+        ctx.call_module(
+            call,
+            Job::RunOperation { epoch, base_version, loaded: Box::new(loaded_request) },
+        );
     }
 
     /// Evaluates a request with its module result, and starts the item's next queued operation.
@@ -81,31 +84,32 @@ impl RaftGroup {
         &mut self,
         ctx: &mut GroupContext,
         epoch: u64,
-        loaded: LoadedRequest,
+        loaded_request: LoadedRequest,
         module_run: &OperationRun,
     ) {
-        let key = loaded.pending.request.key.clone();
-        let mut waiting = self.operation_queues.remove(&key).unwrap_or_default();
+        let key = loaded_request.pending.request.key.clone();
+        let mut queued_operations = self.operation_queues.remove(&key).unwrap_or_default();
         if epoch != self.core.epoch {
-            for loaded in std::iter::once(loaded).chain(waiting) {
-                self.core.overlay.end_read(loaded.read_job);
-                self.dispatch_request(ctx, loaded.pending);
+            for loaded_request in std::iter::once(loaded_request).chain(queued_operations) {
+                self.core.overlay.end_read(loaded_request.read_job);
+                self.dispatch_request(ctx, loaded_request.pending);
             }
             return self.execute_actions(ctx);
         }
-        if loaded.pending.deadline_ms > ctx.now_ms() {
-            self.evaluate_request(ctx, loaded, Some(module_run));
+        if loaded_request.pending.deadline_ms > ctx.now_ms() {
+            self.evaluate_request(ctx, loaded_request, Some(module_run));
         } else {
-            self.core.overlay.end_read(loaded.read_job);
+            self.core.overlay.end_read(loaded_request.read_job);
         }
         while !self.operation_queues.contains_key(&key)
-            && let Some(next) = waiting.pop_front()
+            && let Some(next) = queued_operations.pop_front()
         {
             self.evaluate_request(ctx, next, None);
         }
         if let Some(queue) = self.operation_queues.get_mut(&key) {
-            // Queued operations are concurrent, so reordering them is harmless.
-            queue.extend(waiting);
+            // Requeue the remaining operations. The operations are concurrent, so reordering them
+            // is harmless.
+            queue.extend(queued_operations);
         }
         self.execute_actions(ctx);
     }
@@ -114,12 +118,13 @@ impl RaftGroup {
 impl RaftGroups {
     /// Passes the result of a module call to the group that requested it.
     pub(crate) fn on_operation_finished(&mut self, job: u64, result: OperationResult) {
-        if let Some(Job::RunOperation { epoch, base_version, loaded }) = self.ctx.jobs.remove(&job)
+        if let Some(Job::RunOperation { epoch, base_version, loaded: loaded_request }) =
+            self.ctx.jobs.remove(&job)
         {
-            let partition = loaded.pending.request.partition;
+            let partition = loaded_request.pending.request.partition;
             let module_run = OperationRun { base_version, result };
             self.with_group(partition, |group, ctx| {
-                group.on_operation_result(ctx, epoch, *loaded, &module_run);
+                group.on_operation_result(ctx, epoch, *loaded_request, &module_run);
             });
         }
     }

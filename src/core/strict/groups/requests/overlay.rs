@@ -32,12 +32,12 @@ pub(crate) struct WriteOverlay {
     /// applies.
     version_offsets: Vec<(Index, u64)>,
     /// The committed entries that store reads may not reflect yet. Kept on followers too.
-    committed: VecDeque<Arc<Entry>>,
+    committed_entries: VecDeque<Arc<Entry>>,
     /// The total size of the `committed` entries.
     bytes: usize,
-    /// Indexes that the store has applied, each with the last read job started before the store
-    /// confirmed it.
-    applied: VecDeque<(Index, u64)>,
+    /// Log indexes that the store has applied, each with the id of the last store job started
+    /// before the store confirmed that index.
+    applied_indexes: VecDeque<(Index, u64)>,
     /// The job ids of the outstanding store reads, in ascending order.
     in_flight_reads: VecDeque<u64>,
     /// The committed and uncommitted writes by item. `None` unless this member is the leader.
@@ -56,13 +56,14 @@ impl WriteOverlay {
         Version(index + offset.map_or(0, |(_, offset)| *offset))
     }
 
-    /// Sets the version offset for the entries from `index` on.
+    /// Sets the offset between log indexes and item versions for the entries from `index` on.
     pub fn set_version_offset(&mut self, index: Index, offset: u64) {
         self.version_offsets.retain(|(from, _)| *from < index);
         self.version_offsets.push((index, offset));
     }
 
-    /// Increases the version offset for an entry with several writes, unless that was already done.
+    /// Reserves extra item versions for a log entry with several writes, unless they are already
+    /// reserved.
     pub fn reserve_versions(&mut self, index: Index, extra_versions: u64) {
         if extra_versions == 0 {
             return;
@@ -73,7 +74,7 @@ impl WriteOverlay {
         }
     }
 
-    /// Pairs the writes of an entry with their versions.
+    /// Pairs the writes of a log entry with their item versions.
     fn versions<'w>(
         &self,
         index: Index,
@@ -86,7 +87,7 @@ impl WriteOverlay {
     /// Builds the per-item index of writes that a leader needs to evaluate requests.
     pub fn on_became_leader(&mut self) {
         let mut writes = WritesByKey::new();
-        for entry in &self.committed {
+        for entry in &self.committed_entries {
             for (version, write) in self.versions(entry.index, entry.command.writes()) {
                 let item_writes = writes.entry(write.key.clone()).or_default();
                 item_writes.push((entry.index, version, write.clone()));
@@ -96,15 +97,15 @@ impl WriteOverlay {
     }
 
     /// Discards the leader's uncommitted writes, which may never commit.
-    pub fn on_became_follower(&mut self, committed: Index) {
-        self.version_offsets.retain(|(from, _)| *from <= committed);
+    pub fn on_became_follower(&mut self, commit_index: Index) {
+        self.version_offsets.retain(|(from, _)| *from <= commit_index);
         self.writes = None;
     }
 
     /// Adds the writes of a newly proposed entry.
-    pub fn propose(&mut self, index: Index, proposed: &[Arc<Write>]) {
-        self.reserve_versions(index, proposed.len() as u64 - 1);
-        let versions = self.versions(index, proposed);
+    pub fn propose(&mut self, index: Index, proposed_writes: &[Arc<Write>]) {
+        self.reserve_versions(index, proposed_writes.len() as u64 - 1);
+        let versions = self.versions(index, proposed_writes);
         if let Some(writes) = &mut self.writes {
             for (version, write) in versions {
                 let item_writes = writes.entry(write.key.clone()).or_default();
@@ -116,13 +117,13 @@ impl WriteOverlay {
     /// Adds newly committed entries.
     pub fn commit(&mut self, entries: &[Arc<Entry>]) {
         self.bytes += entries.iter().map(|entry| size_bytes(entry)).sum::<usize>();
-        self.committed.extend(entries.iter().cloned());
+        self.committed_entries.extend(entries.iter().cloned());
     }
 
     /// Records that the store has applied the log up to `index`. `last_read` is the last job id
     /// issued before that confirmation.
     pub fn apply(&mut self, index: Index, last_read: u64) {
-        self.applied.push_back((index, last_read));
+        self.applied_indexes.push_back((index, last_read));
         self.evict_applied();
     }
 
@@ -144,23 +145,25 @@ impl WriteOverlay {
 
     /// Evicts the entries that every outstanding and future store read reflects.
     fn evict_applied(&mut self) {
-        while let Some((applied, last_read)) = self.applied.front() {
+        while let Some((applied, last_read)) = self.applied_indexes.front() {
             let has_older_read =
                 self.in_flight_reads.front().is_some_and(|first| first <= last_read);
             if has_older_read && !is_planted(PlantedBug::StaleStoreReadUsed) {
                 return;
             }
-            while let Some(entry) = self.committed.pop_front_if(|entry| entry.index <= *applied) {
+            while let Some(entry) =
+                self.committed_entries.pop_front_if(|entry| entry.index <= *applied)
+            {
                 self.bytes -= size_bytes(&entry);
                 for write in entry.command.writes() {
                     evict_writes(&mut self.writes, &write.key, entry.index);
                 }
             }
             let applied = *applied;
-            // The version offsets of evicted entries are no longer needed.
+            // Drop the index-to-version offsets that applied only to evicted entries.
             let applied_count = self.version_offsets.partition_point(|(from, _)| *from <= applied);
             self.version_offsets.drain(..applied_count.saturating_sub(1));
-            self.applied.pop_front();
+            self.applied_indexes.pop_front();
         }
     }
 
@@ -183,23 +186,24 @@ impl WriteOverlay {
         writes.find(is_match).map(|(_, version, _)| *version)
     }
 
-    /// Returns the overlay's items in a key range, as of index `up_to`.
+    /// Returns the recently written items in a key range, as of log index `up_to`.
     pub fn items(&self, range: &KeyRange, up_to: Index) -> Vec<(ItemKey, OverlayItem)> {
         let writes = self.writes.iter().flat_map(|writes| range.entries_in(writes));
-        let written = writes.filter_map(|(key, _)| Some((key.clone(), self.item(key, up_to)?)));
-        written.collect()
+        let written_items =
+            writes.filter_map(|(key, _)| Some((key.clone(), self.item(key, up_to)?)));
+        written_items.collect()
     }
 
     /// Returns the committed writes with versions above `after`, in order.
     pub fn writes_after(&self, after: Version) -> impl Iterator<Item = (Version, &Arc<Write>)> {
-        let entries = self.committed.iter();
+        let entries = self.committed_entries.iter();
         let entries = entries.filter(move |entry| self.version(entry.index) > after);
         let writes = entries.flat_map(|entry| self.versions(entry.index, entry.command.writes()));
         writes.filter(move |(version, _)| *version > after)
     }
 
-    /// Returns a request's deduplication record and its log index, or `None` if the overlay has no
-    /// such write.
+    /// Returns a request's deduplication record and its log index, or `None` if no recent in-memory
+    /// write belongs to the request.
     pub fn dedup_record(
         &self,
         key: &ItemKey,

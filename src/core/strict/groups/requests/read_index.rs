@@ -68,7 +68,8 @@ impl TermChangeCounter {
         TermChangeCounter { count, count_at_step_start: count }
     }
 
-    /// Marks the start of a state machine step. Messages are sent when the step finishes.
+    /// Remembers the counter's value before an event is handled, to detect a term change during
+    /// that event.
     pub fn begin_step(&mut self) {
         self.count_at_step_start = self.count;
     }
@@ -78,8 +79,8 @@ impl TermChangeCounter {
         self.count += u64::from(!is_planted(PlantedBug::TermChangeIgnored));
     }
 
-    /// Returns the counter for this step's messages. Returns 0 (unknown) if a term changed during
-    /// the step, since a response from the old term may be in the same message.
+    /// Returns the counter value for outgoing messages. Returns 0 (unknown) if a term changed while
+    /// handling the current event, since a response from the old term may be in the same message.
     pub fn reported_count(&self) -> TermChangeCount {
         if self.count == self.count_at_step_start { self.count } else { 0 }
     }
@@ -108,7 +109,7 @@ pub(crate) struct BatchedRead {
     pub group: Partition,
     pub epoch: u64,
     pub ack: LeadershipAck,
-    pub ready: PendingResponse,
+    pub pending_response: PendingResponse,
 }
 
 /// An unacknowledged ReadIndex probe, with the reads that it will confirm.
@@ -184,21 +185,21 @@ impl ReadIndexBatcher {
             return Vec::new();
         };
         let position = in_flight.iter().position(|probe| probe.probe_id == probe_id);
-        let completed = in_flight.drain(..position.map_or(0, |position| position + 1));
-        completed.flat_map(|probe| probe.reads).collect()
+        let completed_probes = in_flight.drain(..position.map_or(0, |position| position + 1));
+        completed_probes.flat_map(|probe| probe.reads).collect()
     }
 
     /// Removes and returns all reads for the peers whose oldest probe satisfies `is_lost`.
     fn abandon_probes(&mut self, is_lost: impl Fn(NodeId, u64) -> bool) -> Vec<BatchedRead> {
-        let mut abandoned = Vec::new();
+        let mut abandoned_reads = Vec::new();
         for (node, peer) in &mut self.nodes {
             let oldest = peer.in_flight.front();
             if oldest.is_some_and(|probe| is_lost(*node, probe.sent_ms)) {
-                abandoned.extend(peer.in_flight.drain(..).flat_map(|probe| probe.reads));
-                abandoned.append(&mut peer.next_batch);
+                abandoned_reads.extend(peer.in_flight.drain(..).flat_map(|probe| probe.reads));
+                abandoned_reads.append(&mut peer.next_batch);
             }
         }
-        abandoned
+        abandoned_reads
     }
 }
 
@@ -213,8 +214,8 @@ impl RaftGroup {
         self.leadership_ack.filter(is_usable)
     }
 
-    /// Records a follower's response in the current term. Prefers the lowest live member, so that
-    /// many groups probe the same peer.
+    /// Records a follower's response in the current term. Prefers the live follower with the lowest
+    /// member id, so that many groups send their ReadIndex probes to the same peer.
     pub fn record_leadership_ack(
         &mut self,
         ctx: &GroupContext,
@@ -237,18 +238,18 @@ impl RaftGroup {
         read: BatchedRead,
         count: TermChangeCount,
     ) {
-        let BatchedRead { ack, ready, .. } = read;
+        let BatchedRead { ack, pending_response, .. } = read;
         if read.epoch != self.core.epoch || !self.core.is_leader {
             let leader = self.core.raft.leader().map(|leader| leader.node);
             let may_have_applied = false;
             let reply = MemberReply::NotLeader { leader, may_have_applied };
-            return ctx.reply(ready.sender, reply);
+            return ctx.reply(pending_response.sender, reply);
         }
         if count == ack.term_changes {
-            return ctx.respond(ready.sender, ready.response);
+            return ctx.respond(pending_response.sender, pending_response.response);
         }
         self.leadership_ack.take_if(|current| *current == ack);
-        self.respond_after_next_round(ctx, ready);
+        self.respond_after_next_round(ctx, pending_response);
         self.execute_actions(ctx);
     }
 }
@@ -267,23 +268,24 @@ impl RaftGroups {
 
     /// Falls back to per-group ReadIndex for the reads that wait for an unreachable peer.
     pub(crate) fn fail_probes_to(&mut self, node: NodeId) {
-        let abandoned = self.ctx.read_index.abandon_probes(|peer, _| peer == node);
-        self.finish_batched_reads(abandoned, 0);
+        let abandoned_reads = self.ctx.read_index.abandon_probes(|peer, _| peer == node);
+        self.finish_batched_reads(abandoned_reads, 0);
     }
 
     /// Falls back to per-group ReadIndex for the reads whose probe has timed out.
     pub(crate) fn time_out_probes(&mut self) {
         let now_ms = self.ctx.now_ms();
         let has_timed_out = |_, sent_ms| now_ms >= sent_ms + PROBE_TIMEOUT_MS;
-        let abandoned = self.ctx.read_index.abandon_probes(has_timed_out);
-        self.finish_batched_reads(abandoned, 0);
+        let abandoned_reads = self.ctx.read_index.abandon_probes(has_timed_out);
+        self.finish_batched_reads(abandoned_reads, 0);
     }
 
     /// Completes batched reads, given the term change counter that their peer reported.
     fn finish_batched_reads(&mut self, reads: Vec<BatchedRead>, count: TermChangeCount) {
         for read in reads {
             let Some(group) = self.groups.get_mut(&read.group) else {
-                // This node has left the group. The sender times out and retries.
+                // Drop the read, because this node has left the group. The sender times out and
+                // retries.
                 continue;
             };
             group.finish_batched_read(&mut self.ctx, read, count);
@@ -307,19 +309,19 @@ mod tests {
             group: Partition(0),
             epoch: 0,
             ack: LeadershipAck { follower: Member { node, store_id }, term_changes: 1 },
-            ready: PendingResponse {
+            pending_response: PendingResponse {
                 sender: RequestSender { node, rpc_id },
                 response: Response::Item(None),
                 is_logged: false,
             },
         });
-        let mut started = None;
-        batcher.start_probes(0, |_, probe_id| started = Some(probe_id));
-        started
+        let mut started_probe_id = None;
+        batcher.start_probes(0, |_, probe_id| started_probe_id = Some(probe_id));
+        started_probe_id
     }
 
     fn rpc_ids(reads: &[BatchedRead]) -> Vec<u64> {
-        reads.iter().map(|read| read.ready.sender.rpc_id).collect()
+        reads.iter().map(|read| read.pending_response.sender.rpc_id).collect()
     }
 
     #[test]

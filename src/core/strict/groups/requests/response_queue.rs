@@ -68,26 +68,26 @@ impl ResponseQueue {
     }
 
     /// Releases the responses confirmed by Raft's ReadIndex rounds up to `raft_round`.
-    pub fn on_confirmed(&mut self, raft_round: u64, released: &mut Vec<PendingResponse>) {
+    pub fn on_confirmed(&mut self, raft_round: u64, released_responses: &mut Vec<PendingResponse>) {
         if self.in_flight_round.is_some_and(|in_flight_round| in_flight_round <= raft_round) {
             self.in_flight_round = None;
             self.confirmed_round = self.started_round;
             let confirmed_round = self.confirmed_round;
             let is_due = |(round, _): &mut (ReadRound, PendingResponse)| *round <= confirmed_round;
-            while let Some((_, ready)) = self.awaiting_round.pop_front_if(is_due) {
-                released.push(ready);
+            while let Some((_, pending_response)) = self.awaiting_round.pop_front_if(is_due) {
+                released_responses.push(pending_response);
             }
         }
     }
 
     /// Advances the commit index, and releases the responses that need no further ReadIndex round.
-    pub fn on_committed(&mut self, index: Index, released: &mut Vec<PendingResponse>) {
+    pub fn on_committed(&mut self, index: Index, released_responses: &mut Vec<PendingResponse>) {
         self.commit_index = index;
         let is_due = |(required_index, ..): &mut (Index, ReadRound, PendingResponse)| {
             *required_index <= index
         };
-        while let Some((_, round, ready)) = self.awaiting_commit.pop_front_if(is_due) {
-            self.wait_for_round(round, ready, released);
+        while let Some((_, round, pending_response)) = self.awaiting_commit.pop_front_if(is_due) {
+            self.wait_for_round(round, pending_response, released_responses);
         }
     }
 
@@ -97,29 +97,29 @@ impl ResponseQueue {
         &mut self,
         index: Index,
         round: ReadRound,
-        ready: PendingResponse,
-        released: &mut Vec<PendingResponse>,
+        pending_response: PendingResponse,
+        released_responses: &mut Vec<PendingResponse>,
     ) {
         if index > self.commit_index {
             // Keep the queue sorted by index, even if this response then waits slightly longer.
             let last = self.awaiting_commit.back().map_or(0, |(last, ..)| *last);
-            self.awaiting_commit.push_back((index.max(last), round, ready));
+            self.awaiting_commit.push_back((index.max(last), round, pending_response));
         } else {
-            self.wait_for_round(round, ready, released);
+            self.wait_for_round(round, pending_response, released_responses);
         }
     }
 
     fn wait_for_round(
         &mut self,
         round: ReadRound,
-        ready: PendingResponse,
-        released: &mut Vec<PendingResponse>,
+        pending_response: PendingResponse,
+        released_responses: &mut Vec<PendingResponse>,
     ) {
         if round <= self.confirmed_round {
-            released.push(ready);
+            released_responses.push(pending_response);
         } else {
             let last = self.awaiting_round.back().map_or(0, |(last, _)| *last);
-            self.awaiting_round.push_back((round.max(last), ready));
+            self.awaiting_round.push_back((round.max(last), pending_response));
         }
     }
 
@@ -127,12 +127,14 @@ impl ResponseQueue {
     pub fn drain(&mut self) -> impl Iterator<Item = PendingResponse> + use<> {
         let queue = std::mem::take(self);
         self.commit_index = queue.commit_index;
-        // Skip the requested round, whose number is held by requests with store reads still in
-        // flight.
+        // Never reuse the number of the requested ReadIndex round: requests with store reads in
+        // flight still hold that number.
         self.started_round = queue.requested_round.max(queue.started_round);
         self.requested_round = self.started_round;
         self.confirmed_round = queue.confirmed_round;
-        let awaiting_commit = queue.awaiting_commit.into_iter().map(|(.., ready)| ready);
-        awaiting_commit.chain(queue.awaiting_round.into_iter().map(|(_, ready)| ready))
+        let awaiting_commit =
+            queue.awaiting_commit.into_iter().map(|(.., pending_response)| pending_response);
+        awaiting_commit
+            .chain(queue.awaiting_round.into_iter().map(|(_, pending_response)| pending_response))
     }
 }

@@ -24,15 +24,15 @@ use crate::transactions::coordinator::StepId;
 const INITIAL_ATTEMPT_TIMEOUT_MS: u64 = 500;
 /// The delay before a retry when no leader is known, in milliseconds.
 const RETRY_DELAY_MS: u64 = 20;
-/// How many leader redirects are followed without a delay. More indicate a redirect loop, which
+/// How many leader redirects are followed without a delay. More redirects indicate a loop, which
 /// lasts until the members learn of a new leader.
 const MAX_REDIRECTS: u32 = 3;
 /// The limit on the total size of pending client requests. Further requests are rejected
 /// immediately, but an idle node accepts a request of any size.
 const MAX_PENDING_BYTES: usize = 256 << 20;
 
-/// The least time between two log lines about mismatched responses, in milliseconds. A faulty peer
-/// causes one with every retry.
+/// The minimum interval between log lines about responses that do not match their request, in
+/// milliseconds. A faulty peer sends such a response for every retry.
 const MISMATCH_LOG_INTERVAL_MS: u64 = 10_000;
 
 /// The source of a routed request, to which the response is delivered.
@@ -78,8 +78,8 @@ pub(crate) struct RequestRouter {
     due_ms: u64,
     last_rpc_id: u64,
     pending_bytes: usize,
-    /// The last known leader of each group that this node is not a member of. For its own groups,
-    /// the last successful relay.
+    /// The node to try first for each group: the last known leader or, if this node is a member of
+    /// the group, the peer that last relayed a request successfully.
     leader_cache: BTreeMap<Partition, NodeId>,
     /// When the next mismatched response may be logged.
     next_mismatch_log_ms: u64,
@@ -104,15 +104,15 @@ impl RequestRouter {
     }
 
     /// Stores a request under a new RPC id, so that replies to earlier attempts are ignored.
-    fn insert(&mut self, routed: RoutedRequest) -> u64 {
+    fn insert(&mut self, routed_request: RoutedRequest) -> u64 {
         self.last_rpc_id += 1;
-        self.insert_with_id(self.last_rpc_id, routed);
+        self.insert_with_id(self.last_rpc_id, routed_request);
         self.last_rpc_id
     }
 
-    fn insert_with_id(&mut self, rpc_id: u64, routed: RoutedRequest) {
-        self.due_ms = self.due_ms.min(routed.due_ms);
-        self.requests.insert(rpc_id, routed);
+    fn insert_with_id(&mut self, rpc_id: u64, routed_request: RoutedRequest) {
+        self.due_ms = self.due_ms.min(routed_request.due_ms);
+        self.requests.insert(rpc_id, routed_request);
     }
 
     fn remove(&mut self, rpc_id: u64) -> Option<RoutedRequest> {
@@ -125,24 +125,25 @@ impl RequestRouter {
             return Vec::new();
         }
         let entries = self.requests.iter();
-        let entries = entries.map(|(rpc_id, routed)| (routed.due_ms, *rpc_id));
-        let (mut due, later): (Vec<_>, Vec<_>) = entries.partition(|(due_ms, _)| *due_ms <= now_ms);
-        due.sort_unstable();
-        self.due_ms = later.iter().map(|(due_ms, _)| *due_ms).min().unwrap_or(u64::MAX);
-        due.into_iter().map(|(_, rpc_id)| rpc_id).collect()
+        let entries = entries.map(|(rpc_id, routed_request)| (routed_request.due_ms, *rpc_id));
+        let (mut expired_timers, future_timers): (Vec<_>, Vec<_>) =
+            entries.partition(|(due_ms, _)| *due_ms <= now_ms);
+        expired_timers.sort_unstable();
+        self.due_ms = future_timers.iter().map(|(due_ms, _)| *due_ms).min().unwrap_or(u64::MAX);
+        expired_timers.into_iter().map(|(_, rpc_id)| rpc_id).collect()
     }
 
     /// Returns the RPC ids of the requests whose current attempt went to `node`.
     fn requests_sent_to(&self, node: NodeId) -> Vec<u64> {
-        let sent_to = |routed: &RoutedRequest| routed.sent_to == Some(node);
+        let sent_to = |routed_request: &RoutedRequest| routed_request.sent_to == Some(node);
         let entries = self.requests.iter();
-        let sent_to = entries.filter(|(_, routed)| sent_to(routed));
-        sorted(sent_to.map(|(rpc_id, _)| *rpc_id))
+        let sent_to = entries.filter(|(_, routed_request)| sent_to(routed_request));
+        sorted_rpc_ids(sent_to.map(|(rpc_id, _)| *rpc_id))
     }
 }
 
 /// Sorts RPC ids, so that processing order does not depend on the map's iteration order.
-fn sorted(rpc_ids: impl Iterator<Item = u64>) -> Vec<u64> {
+fn sorted_rpc_ids(rpc_ids: impl Iterator<Item = u64>) -> Vec<u64> {
     let mut rpc_ids: Vec<u64> = rpc_ids.collect();
     rpc_ids.sort_unstable();
     rpc_ids
@@ -206,7 +207,7 @@ impl RaftGroups {
             Arc::make_mut(&mut request).attempt.sent_us = self.ctx.time_us;
         }
         let now_ms = self.ctx.now_ms();
-        let mut routed = RoutedRequest {
+        let mut routed_request = RoutedRequest {
             origin,
             deadline_ms: now_ms + timeout_ms,
             due_ms: 0,
@@ -219,57 +220,64 @@ impl RaftGroups {
             may_have_applied: false,
             request,
         };
-        routed.may_have_applied = !routed.request.attempt.is_first && !routed.is_read();
-        let bytes = size_bytes(&routed.request);
+        routed_request.may_have_applied =
+            !routed_request.request.attempt.is_first && !routed_request.is_read();
+        let bytes = size_bytes(&routed_request.request);
         if self.router.pending_bytes > 0 && self.router.pending_bytes + bytes > MAX_PENDING_BYTES {
             return self.deliver_response(origin, Response::Rejected(Rejection::Overloaded));
         }
         self.router.pending_bytes += bytes;
-        self.route(routed, None);
+        self.route(routed_request, None);
     }
 
     /// Sends a request to `leader_hint`, or else to the most likely leader.
-    fn route(&mut self, routed: RoutedRequest, leader_hint: Option<NodeId>) {
-        let to = leader_hint.or_else(|| self.choose_target(&routed));
-        let relay = self.relay_for(&routed).filter(|_| to == Some(self.ctx.me.node));
+    fn route(&mut self, routed_request: RoutedRequest, leader_hint: Option<NodeId>) {
+        let to = leader_hint.or_else(|| self.choose_target(&routed_request));
+        let relay = self.relay_for(&routed_request).filter(|_| to == Some(self.ctx.me.node));
         match relay {
-            Some(relay) => self.send_attempt(routed, Some(relay), true),
-            None => self.send_attempt(routed, to, false),
+            Some(relay) => self.send_attempt(routed_request, Some(relay), true),
+            None => self.send_attempt(routed_request, to, false),
         }
     }
 
     /// Returns the member that last relayed successfully, if this node still knows no leader
     /// itself.
-    fn relay_for(&self, routed: &RoutedRequest) -> Option<NodeId> {
-        let partition = routed.request.partition;
+    fn relay_for(&self, routed_request: &RoutedRequest) -> Option<NodeId> {
+        let partition = routed_request.request.partition;
         let relay = *self.router.leader_cache.get(&partition)?;
         let group = self.groups.get(&partition)?;
         let is_eligible =
-            routed.failed_node != Some(relay) && !self.ctx.down_nodes.contains(&relay);
-        let is_needed = group.core.raft.leader().is_none() && routed.may_relay();
+            routed_request.failed_node != Some(relay) && !self.ctx.down_nodes.contains(&relay);
+        let is_needed = group.core.raft.leader().is_none() && routed_request.may_relay();
         (is_eligible && is_needed).then_some(relay)
     }
 
     /// Sends one attempt to `to`, or schedules a retry if there is no target. With `should_relay`,
     /// a target that is not the leader forwards the request.
-    fn send_attempt(&mut self, mut routed: RoutedRequest, to: Option<NodeId>, should_relay: bool) {
+    fn send_attempt(
+        &mut self,
+        mut routed_request: RoutedRequest,
+        to: Option<NodeId>,
+        should_relay: bool,
+    ) {
         let now_ms = self.ctx.now_ms();
-        let remaining_ms = routed.deadline_ms.saturating_sub(now_ms);
+        let remaining_ms = routed_request.deadline_ms.saturating_sub(now_ms);
         let Some(to) = to.filter(|_| self.ctx.bootstrap_id != 0) else {
-            routed.due_ms = routed.deadline_ms.min(now_ms + routed.attempt_timeout_ms);
-            self.router.insert(routed);
+            routed_request.due_ms =
+                routed_request.deadline_ms.min(now_ms + routed_request.attempt_timeout_ms);
+            self.router.insert(routed_request);
             return;
         };
-        routed.sent_to = Some(to);
-        routed.should_relay = should_relay;
-        routed.due_ms = now_ms + routed.attempt_timeout_ms.min(remaining_ms);
-        let mut request = routed.request.clone();
-        if routed.may_have_applied && request.attempt.is_first {
+        routed_request.sent_to = Some(to);
+        routed_request.should_relay = should_relay;
+        routed_request.due_ms = now_ms + routed_request.attempt_timeout_ms.min(remaining_ms);
+        let mut request = routed_request.request.clone();
+        if routed_request.may_have_applied && request.attempt.is_first {
             Arc::make_mut(&mut request).attempt.is_first = false;
         }
         // The target gets a shorter timeout, so that its error arrives before this node's deadline.
         let timeout_ms = remaining_ms - remaining_ms / 10;
-        let rpc_id = self.router.insert(routed);
+        let rpc_id = self.router.insert(routed_request);
         if to != self.ctx.me.node {
             let forwarded = crate::groups::ForwardedRequest {
                 rpc_id,
@@ -278,7 +286,7 @@ impl RaftGroups {
                 timeout_ms,
                 should_relay,
             };
-            return self.ctx.request(to, forwarded);
+            return self.ctx.forward_request(to, forwarded);
         }
         let pending = PendingRequest {
             sender: RequestSender { node: to, rpc_id },
@@ -291,13 +299,13 @@ impl RaftGroups {
 
     /// Returns the most likely leader for a request, or any replica for a stale read. Returns
     /// `None` if no candidate is known.
-    fn choose_target(&mut self, routed: &RoutedRequest) -> Option<NodeId> {
+    fn choose_target(&mut self, routed_request: &RoutedRequest) -> Option<NodeId> {
         let me = self.ctx.me.node;
-        let partition = routed.request.partition;
-        let is_eligible = |node: &NodeId, down: &BTreeSet<NodeId>| {
-            !down.contains(node) && routed.failed_node != Some(*node)
+        let partition = routed_request.request.partition;
+        let is_eligible = |node: &NodeId, down_nodes: &BTreeSet<NodeId>| {
+            !down_nodes.contains(node) && routed_request.failed_node != Some(*node)
         };
-        let is_stale = matches!(routed.request.kind, RequestKind::GetStale);
+        let is_stale = matches!(routed_request.request.kind, RequestKind::GetStale);
         if is_stale && self.can_serve_stale_read(partition) {
             return Some(me);
         }
@@ -311,65 +319,71 @@ impl RaftGroups {
         }
         let cached_leader = self.router.leader_cache.get(&partition).copied();
         let mut candidates: Vec<NodeId> = cached_leader.into_iter().collect();
-        candidates.extend(self.candidates(partition));
+        candidates.extend(self.candidate_nodes(partition));
         candidates.retain(|node| *node != me);
-        let may_be_member = |node: &&NodeId| !routed.non_members.contains(node);
+        let may_be_member = |node: &&NodeId| !routed_request.non_members.contains(node);
         candidates
             .iter()
             .filter(may_be_member)
             .find(|node| is_eligible(node, &self.ctx.down_nodes))
-            .or_else(|| candidates.iter().find(|node| routed.failed_node != Some(**node)))
+            .or_else(|| candidates.iter().find(|node| routed_request.failed_node != Some(**node)))
             .or_else(|| candidates.first())
             .copied()
     }
 
     /// Handles the reply to a routed request.
     pub(crate) fn on_reply(&mut self, from: NodeId, rpc_id: u64, reply: MemberReply) {
-        let Some(mut routed) = self.router.remove(rpc_id) else {
-            // The attempt was superseded by a retry, or the request has timed out.
+        let Some(mut routed_request) = self.router.remove(rpc_id) else {
+            // Ignore the reply: the attempt was superseded by a retry, or the request has timed
+            // out.
             return;
         };
-        if routed.sent_to != Some(from) {
-            self.router.insert_with_id(rpc_id, routed);
+        if routed_request.sent_to != Some(from) {
+            self.router.insert_with_id(rpc_id, routed_request);
             return self.report_mismatch(from);
         }
         match reply {
-            MemberReply::Response(response) if !response.matches(&routed.request.kind) => {
-                // The request may have been executed, so this counts as a lost response.
-                routed.mark_response_lost();
-                routed.due_ms = routed.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
-                self.router.insert(routed);
+            MemberReply::Response(response) if !response.matches(&routed_request.request.kind) => {
+                // Treat a response of the wrong kind as lost, and retry: the request may have been
+                // executed.
+                routed_request.mark_response_lost();
+                routed_request.due_ms =
+                    routed_request.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
+                self.router.insert(routed_request);
                 self.report_mismatch(from);
             }
             MemberReply::Response(response) => {
-                let partition = routed.request.partition;
-                if from != self.ctx.me.node && (routed.should_relay || !self.is_member(partition)) {
+                let partition = routed_request.request.partition;
+                if from != self.ctx.me.node
+                    && (routed_request.should_relay || !self.is_member(partition))
+                {
                     self.router.leader_cache.insert(partition, from);
                 }
-                self.finish_request(routed, response);
+                self.finish_request(routed_request, response);
             }
             MemberReply::NoLeader => {
-                routed.sent_to = None;
-                self.time_out_request(routed);
+                routed_request.sent_to = None;
+                self.time_out_request(routed_request);
             }
             MemberReply::NotLeader { leader, may_have_applied } => {
-                routed.sent_to = None;
-                routed.failed_node = None;
-                routed.may_have_applied |= may_have_applied;
-                routed.redirects += 1;
+                routed_request.sent_to = None;
+                routed_request.failed_node = None;
+                routed_request.may_have_applied |= may_have_applied;
+                routed_request.redirects += 1;
                 if leader.is_none() && from != self.ctx.me.node {
                     // Once every candidate has been tried, start over, because the membership may
                     // have changed.
-                    if routed.non_members.contains(&from) {
-                        routed.non_members.clear();
+                    if routed_request.non_members.contains(&from) {
+                        routed_request.non_members.clear();
                     }
-                    routed.non_members.push(from);
+                    routed_request.non_members.push(from);
                 }
-                if leader.is_some() && routed.redirects <= MAX_REDIRECTS {
-                    return self.route(routed, leader);
+                if leader.is_some() && routed_request.redirects <= MAX_REDIRECTS {
+                    return self.route(routed_request, leader);
                 }
-                routed.due_ms = routed.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
-                self.router.insert(routed);
+                routed_request.due_ms =
+                    routed_request.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
+                self.router.insert(routed_request);
             }
         }
     }
@@ -389,20 +403,21 @@ impl RaftGroups {
     /// Schedules a retry, preferably on another node, for a request that the transport could not
     /// send.
     pub(crate) fn on_request_undelivered(&mut self, to: NodeId, rpc_id: u64) {
-        if let Some(mut routed) = self.router.remove(rpc_id) {
-            routed.sent_to = None;
-            routed.failed_node = Some(to);
-            routed.due_ms = routed.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
-            self.router.insert(routed);
+        if let Some(mut routed_request) = self.router.remove(rpc_id) {
+            routed_request.sent_to = None;
+            routed_request.failed_node = Some(to);
+            routed_request.due_ms =
+                routed_request.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
+            self.router.insert(routed_request);
         }
     }
 
     /// Retries the requests that are in flight to a failed node on other nodes.
     pub(crate) fn reroute_from(&mut self, node: NodeId) {
         for rpc_id in self.router.requests_sent_to(node) {
-            if let Some(mut routed) = self.router.remove(rpc_id) {
-                routed.mark_response_lost();
-                self.route(routed, None);
+            if let Some(mut routed_request) = self.router.remove(rpc_id) {
+                routed_request.mark_response_lost();
+                self.route(routed_request, None);
             }
         }
     }
@@ -410,11 +425,11 @@ impl RaftGroups {
     /// Retries all pending requests, once the groups have been bootstrapped or reloaded.
     pub(crate) fn retry_all_requests(&mut self) {
         let entries = self.router.requests.iter();
-        for rpc_id in sorted(entries.map(|(rpc_id, _)| *rpc_id)) {
-            if let Some(mut routed) = self.router.remove(rpc_id) {
-                routed.mark_response_lost();
-                routed.failed_node = None;
-                self.route(routed, None);
+        for rpc_id in sorted_rpc_ids(entries.map(|(rpc_id, _)| *rpc_id)) {
+            if let Some(mut routed_request) = self.router.remove(rpc_id) {
+                routed_request.mark_response_lost();
+                routed_request.failed_node = None;
+                self.route(routed_request, None);
             }
         }
     }
@@ -423,51 +438,54 @@ impl RaftGroups {
     pub(crate) fn tick_router(&mut self) {
         let now_ms = self.ctx.now_ms();
         for rpc_id in self.router.due_requests(now_ms) {
-            let Some(mut routed) = self.router.remove(rpc_id) else {
+            let Some(mut routed_request) = self.router.remove(rpc_id) else {
                 continue;
             };
-            if routed.deadline_ms <= now_ms {
-                self.time_out_request(routed);
+            if routed_request.deadline_ms <= now_ms {
+                self.time_out_request(routed_request);
                 continue;
             }
-            routed.redirects = 0;
-            if routed.sent_to.is_none() {
-                self.route(routed, None);
+            routed_request.redirects = 0;
+            if routed_request.sent_to.is_none() {
+                self.route(routed_request, None);
                 continue;
             }
-            // The attempt timed out, so the group may need an election.
-            let partition = routed.request.partition;
+            // Wake the group, which may need an election since the attempt timed out.
+            let partition = routed_request.request.partition;
             self.wake(partition);
-            routed.attempt_timeout_ms *= 2;
-            // If this node has left the group, its member has discarded the request, which must be
-            // resent.
-            if routed.sent_to == Some(self.ctx.me.node) && self.is_member(partition) {
-                self.try_relay(rpc_id, routed);
+            routed_request.attempt_timeout_ms *= 2;
+            // Keep waiting or relay only if this node is still a member. Leaving the group discards
+            // the request, which must then be resent.
+            if routed_request.sent_to == Some(self.ctx.me.node) && self.is_member(partition) {
+                self.try_relay(rpc_id, routed_request);
                 continue;
             }
-            routed.mark_response_lost();
-            self.route(routed, None);
+            routed_request.mark_response_lost();
+            self.route(routed_request, None);
         }
     }
 
     /// Handles the timeout of an attempt on the local member. If the request is only waiting for a
     /// leader, relays it through another member, which may reach a leader that this node cannot.
-    fn try_relay(&mut self, rpc_id: u64, mut routed: RoutedRequest) {
+    fn try_relay(&mut self, rpc_id: u64, mut routed_request: RoutedRequest) {
         let me = self.ctx.me.node;
         let sender = RequestSender { node: me, rpc_id };
-        let down = self.ctx.down_nodes.clone();
-        let group = self.groups.get_mut(&routed.request.partition);
-        let other = group.and_then(|group| {
-            let other = group.nodes().find(|node| *node != me && !down.contains(node));
-            other.filter(|_| {
-                routed.may_relay() && !group.core.is_leader && group.unpark(sender).is_some()
+        let down_nodes = self.ctx.down_nodes.clone();
+        let group = self.groups.get_mut(&routed_request.request.partition);
+        let relay_node = group.and_then(|group| {
+            let relay_node = group.nodes().find(|node| *node != me && !down_nodes.contains(node));
+            relay_node.filter(|_| {
+                routed_request.may_relay()
+                    && !group.core.is_leader
+                    && group.unpark(sender).is_some()
             })
         });
-        if other.is_some() {
-            return self.send_attempt(routed, other, true);
+        if relay_node.is_some() {
+            return self.send_attempt(routed_request, relay_node, true);
         }
-        routed.due_ms = routed.deadline_ms.min(self.ctx.now_ms() + routed.attempt_timeout_ms);
-        self.router.insert_with_id(rpc_id, routed);
+        routed_request.due_ms =
+            routed_request.deadline_ms.min(self.ctx.now_ms() + routed_request.attempt_timeout_ms);
+        self.router.insert_with_id(rpc_id, routed_request);
     }
 
     /// Wakes all members of a group, so that they elect a leader if there is none.
@@ -475,26 +493,26 @@ impl RaftGroups {
         let group = self.group(partition);
         let members: Vec<NodeId> = match group {
             Some(group) => group.nodes().collect(),
-            None => self.candidates(partition),
+            None => self.candidate_nodes(partition),
         };
         for node in members {
-            self.ctx.control(node, partition, ControlMessage::Wake);
+            self.ctx.send_control(node, partition, ControlMessage::Wake);
         }
     }
 
     /// Fails a request whose client deadline has passed.
-    fn time_out_request(&mut self, mut routed: RoutedRequest) {
-        routed.mark_response_lost();
+    fn time_out_request(&mut self, mut routed_request: RoutedRequest) {
+        routed_request.mark_response_lost();
         let reason = match self.not_ready_reason() {
             Some(rejection) => rejection,
-            None => Rejection::QuorumUnmet { may_have_applied: routed.may_have_applied },
+            None => Rejection::QuorumUnmet { may_have_applied: routed_request.may_have_applied },
         };
-        self.finish_request(routed, Response::Rejected(reason));
+        self.finish_request(routed_request, Response::Rejected(reason));
     }
 
-    fn finish_request(&mut self, routed: RoutedRequest, mut response: Response) {
-        self.router.pending_bytes -= size_bytes(&routed.request);
-        if routed.may_have_applied
+    fn finish_request(&mut self, routed_request: RoutedRequest, mut response: Response) {
+        self.router.pending_bytes -= size_bytes(&routed_request.request);
+        if routed_request.may_have_applied
             && let Response::Rejected(rejection) = &mut response
             && matches!(
                 rejection,
@@ -507,11 +525,11 @@ impl RaftGroups {
                     | Rejection::TransactionConflict
             )
         {
-            // These errors promise that nothing was written, which is known only for the last
-            // attempt.
+            // Report the outcome as unknown: these errors imply that nothing was written, but an
+            // earlier attempt may have been applied.
             *rejection = Rejection::QuorumUnmet { may_have_applied: true };
         }
-        self.deliver_response(routed.origin, response);
+        self.deliver_response(routed_request.origin, response);
     }
 
     fn deliver_response(&mut self, origin: RequestOrigin, response: Response) {

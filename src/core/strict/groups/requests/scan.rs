@@ -31,7 +31,8 @@ impl RaftGroup {
         let RequestKind::Scan(scan) = &pending.request.kind else {
             return;
         };
-        // Read extra items, because the overlay may have deleted some of the stored ones.
+        // Read extra items, because writes that the store has not applied yet may have deleted some
+        // stored items.
         let overlay_count = self.core.overlay.items(&scan.range, self.core.commit_index).len();
         let extra_limit = u32::try_from(overlay_count).unwrap_or(u32::MAX);
         let read = StrictStoreRequest::Scan {
@@ -91,14 +92,14 @@ impl RaftGroup {
             let page = self.core.merge_overlay(scan, &stored, resume_after.as_ref(), up_to);
             let items = page.items.iter();
             // A transaction record does not expire until its intents are resolved.
-            let expired = items.filter(|(key, item)| {
+            let expired_keys = items.filter(|(key, item)| {
                 key.table() != TRANSACTION_RECORD_TABLE && self.is_expired(ctx, Some(item))
             });
-            let expired: Vec<ItemKey> = expired.map(|(key, _)| key.clone()).collect();
-            if expired.is_empty() {
+            let expired_keys: Vec<ItemKey> = expired_keys.map(|(key, _)| key.clone()).collect();
+            if expired_keys.is_empty() {
                 break page;
             }
-            for key in expired {
+            for key in expired_keys {
                 if !self.expire_if_due(ctx, &key, stored.get(&key)) {
                     return self.core.park(ctx, pending);
                 }
@@ -108,20 +109,20 @@ impl RaftGroup {
         self.resolve_scan_intents(ctx, pending, (round, required_index), (page, committed_txns));
     }
 
-    /// Proposes an item's expiry, unless an in-flight write has replaced it. Returns false under
-    /// backpressure.
+    /// Proposes an item's expiry, unless an in-flight write has replaced the item. Returns false
+    /// under backpressure.
     fn expire_if_due(
         &mut self,
         ctx: &mut GroupContext,
         key: &ItemKey,
         stored: Option<&Item>,
     ) -> bool {
-        let newest = self.core.overlay.item(key, Index::MAX);
-        let newest = newest.map_or(stored.cloned(), |(_, item)| item);
-        if !self.is_expired(ctx, newest.as_ref()) {
+        let latest_item = self.core.overlay.item(key, Index::MAX);
+        let latest_item = latest_item.map_or(stored.cloned(), |(_, item)| item);
+        if !self.is_expired(ctx, latest_item.as_ref()) {
             return true;
         }
-        self.propose_expiry(ctx, key, newest.as_ref())
+        self.propose_expiry(ctx, key, latest_item.as_ref())
     }
 
     /// Proposes the deletion of an expired item. Returns false under backpressure.

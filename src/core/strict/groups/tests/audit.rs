@@ -53,14 +53,14 @@ fn wrong_missing_or_extra_row_is_reported_under_load() {
             let mut cluster = populated_cluster();
             tamper(replica(&mut cluster, node));
             write_for(&mut cluster, 12_000);
-            let mut reports = cluster.faults.clone();
+            let mut reports = cluster.logged_faults.clone();
             reports.sort();
             reports.dedup();
             assert_eq!(reports.len(), expected_reports, "{number} on {node}: {reports:?}");
             let item = format!("first {:?};", key(number));
             assert!(reports.iter().all(|report| report.contains(&item)), "{reports:?}");
             let leader = cluster.nodes[0].groups.as_ref().expect("the node is running");
-            assert_eq!(leader.rows_differing(), cluster.faults.len() as u64);
+            assert_eq!(leader.rows_differing(), cluster.logged_faults.len() as u64);
         }
     }
 }
@@ -69,7 +69,7 @@ fn wrong_missing_or_extra_row_is_reported_under_load() {
 fn identical_replicas_are_not_reported() {
     let mut cluster = populated_cluster();
     write_for(&mut cluster, 12_000);
-    assert_eq!(cluster.faults, [""; 0]);
+    assert_eq!(cluster.logged_faults, [""; 0]);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::planted_bugs::PlantedBug;
 
 use super::rng::Rng;
-use super::test_cluster::id;
+use super::test_cluster::node_id;
 use crate::entry::Member;
 use crate::groups::membership::bootstrap::{
     Bootstrap, BootstrapDecision, BootstrapEnv, BootstrapMessage, OutgoingMessages, TargetLayout,
@@ -21,7 +21,8 @@ use crate::tests::assert_bug_detected;
 struct Node {
     bootstrap: Bootstrap,
     disk: Option<Bytes>,
-    /// Bootstrap records that are not durable yet, each with the messages that wait for it.
+    /// Bootstrap records that are not durable yet, each with the messages to send once that record
+    /// is durable.
     pending_writes: Vec<(Bytes, OutgoingMessages)>,
 }
 
@@ -29,9 +30,9 @@ struct Node {
 struct State {
     nodes: Vec<Node>,
     /// The messages in the network, which may be delayed, duplicated or lost.
-    sent: BTreeSet<(NodeId, NodeId, BootstrapMessage)>,
-    attempts: u64,
-    crashes: u64,
+    in_flight_messages: BTreeSet<(NodeId, NodeId, BootstrapMessage)>,
+    round_count: u64,
+    crash_count: u64,
     /// The ids of all decisions that any node has learned.
     decided_ids: BTreeSet<u64>,
 }
@@ -40,7 +41,7 @@ struct State {
 const INITIAL_BOOTSTRAP_ID: u64 = 7;
 
 fn member(node: usize) -> Member {
-    Member { node: id(node), store_id: 1 }
+    Member { node: node_id(node), store_id: 1 }
 }
 
 fn initial_decision(nodes: &[usize]) -> BootstrapDecision {
@@ -90,10 +91,10 @@ struct BootstrapScenario {
 
 impl Node {
     fn new(node: usize, disk: Option<Bytes>, layout: &[usize]) -> Self {
-        let me = Member { node: id(node), store_id: 1 };
+        let me = Member { node: node_id(node), store_id: 1 };
         let mut bootstrap =
             Bootstrap::new(me, disk.as_ref()).expect("the bootstrap record decodes");
-        let nodes: Vec<NodeId> = layout.iter().copied().map(id).collect();
+        let nodes: Vec<NodeId> = layout.iter().copied().map(node_id).collect();
         let target_layout =
             TargetLayout { primaries: vec![(Partition(0), nodes.clone())], nodes, cluster: 0 };
         bootstrap.set_target_layout(0, target_layout);
@@ -111,11 +112,11 @@ impl State {
     ) {
         let mut messages = OutgoingMessages::new();
         let node_state = &mut self.nodes[node];
-        let before = node_state.bootstrap.encode_record();
+        let old_record = node_state.bootstrap.encode_record();
         callback(&mut node_state.bootstrap, &mut messages);
-        let after = node_state.bootstrap.encode_record();
-        if before != after || !node_state.pending_writes.is_empty() {
-            node_state.pending_writes.push((after, messages));
+        let new_record = node_state.bootstrap.encode_record();
+        if old_record != new_record || !node_state.pending_writes.is_empty() {
+            node_state.pending_writes.push((new_record, messages));
         } else {
             self.send(node, messages);
         }
@@ -123,7 +124,7 @@ impl State {
 
     fn send(&mut self, node: usize, messages: OutgoingMessages) {
         let sent = messages.into_iter();
-        self.sent.extend(sent.map(|(to, message)| (id(node), to, message)));
+        self.in_flight_messages.extend(sent.map(|(to, message)| (node_id(node), to, message)));
     }
 }
 
@@ -136,7 +137,7 @@ impl BootstrapScenario {
                 let (decided, mut messages) =
                     (BootstrapMessage::Decided { decision }, OutgoingMessages::new());
                 let env = bootstrap_env(0, 0, Vec::new());
-                node.bootstrap.on_message(id(0), decided, env, &mut messages);
+                node.bootstrap.on_message(node_id(0), decided, env, &mut messages);
                 node.disk = Some(node.bootstrap.encode_record());
             }
         }
@@ -147,9 +148,9 @@ impl BootstrapScenario {
         let nodes = self.layouts.iter().enumerate();
         State {
             nodes: nodes.map(|(node, layout)| Node::new(node, None, layout)).collect(),
-            sent: BTreeSet::new(),
-            attempts: 0,
-            crashes: 0,
+            in_flight_messages: BTreeSet::new(),
+            round_count: 0,
+            crash_count: 0,
             decided_ids: BTreeSet::new(),
         }
     }
@@ -157,10 +158,10 @@ impl BootstrapScenario {
     fn actions(&self, state: &State) -> Vec<Action> {
         let mut actions = Vec::new();
         for (node, node_state) in state.nodes.iter().enumerate() {
-            if state.attempts < self.max_rounds {
+            if state.round_count < self.max_rounds {
                 actions.push(Action::StartRound(node));
             }
-            if state.crashes < self.max_crashes {
+            if state.crash_count < self.max_crashes {
                 actions.push(Action::Crash(node));
             }
             if !node_state.pending_writes.is_empty() {
@@ -170,16 +171,17 @@ impl BootstrapScenario {
         let delivery = |(from, to, message): &(NodeId, NodeId, BootstrapMessage)| {
             Action::Deliver(*from, *to, message.clone())
         };
-        actions.extend(state.sent.iter().map(delivery));
+        actions.extend(state.in_flight_messages.iter().map(delivery));
         actions
     }
 
-    fn apply_action(&self, next: &mut State, action: Action) {
+    fn apply_action(&self, state: &mut State, action: Action) {
         match action {
             Action::StartRound(node) => {
-                next.attempts += 1;
-                let lost_nodes: Vec<NodeId> = self.lost_nodes.iter().copied().map(id).collect();
-                next.with_bootstrap(node, |bootstrap, messages| {
+                state.round_count += 1;
+                let lost_nodes: Vec<NodeId> =
+                    self.lost_nodes.iter().copied().map(node_id).collect();
+                state.with_bootstrap(node, |bootstrap, messages| {
                     if !lost_nodes.is_empty() {
                         bootstrap.recover(0, Some(lost_nodes));
                     }
@@ -194,26 +196,26 @@ impl BootstrapScenario {
                 } else {
                     Vec::new()
                 };
-                let proposal = to.0 * 100 + next.attempts;
-                let env = bootstrap_env(next.attempts, proposal, reports);
-                next.with_bootstrap(node, |bootstrap, messages| {
+                let proposal_id = to.0 * 100 + state.round_count;
+                let env = bootstrap_env(state.round_count, proposal_id, reports);
+                state.with_bootstrap(node, |bootstrap, messages| {
                     bootstrap.on_message(from, message, env, messages);
                 });
             }
             Action::Sync(node) => {
-                let (record, messages) = next.nodes[node].pending_writes.remove(0);
-                next.nodes[node].disk = Some(record);
-                next.send(node, messages);
+                let (record, messages) = state.nodes[node].pending_writes.remove(0);
+                state.nodes[node].disk = Some(record);
+                state.send(node, messages);
             }
             Action::Crash(node) => {
-                next.crashes += 1;
-                let disk = next.nodes[node].disk.take();
-                next.nodes[node] = Node::new(node, disk, &self.layouts[node]);
+                state.crash_count += 1;
+                let disk = state.nodes[node].disk.take();
+                state.nodes[node] = Node::new(node, disk, &self.layouts[node]);
             }
         }
-        let decision = next.nodes.iter().filter_map(|node| node.bootstrap.decision());
+        let decision = state.nodes.iter().filter_map(|node| node.bootstrap.decision());
         let decision: Vec<u64> = decision.map(|decision| decision.id).collect();
-        next.decided_ids.extend(decision.iter().filter(|id| **id != INITIAL_BOOTSTRAP_ID));
+        state.decided_ids.extend(decision.iter().filter(|id| **id != INITIAL_BOOTSTRAP_ID));
     }
 
     /// Runs up to 100 random events, and returns the number of distinct decisions that nodes have
@@ -226,13 +228,14 @@ impl BootstrapScenario {
             if actions.is_empty() {
                 break;
             }
-            let chosen = rng.below(actions.len() as u64) as usize;
-            let action = actions.swap_remove(chosen);
+            let action_index = rng.below(actions.len() as u64) as usize;
+            let action = actions.swap_remove(action_index);
             if let Action::Deliver(from, to, message) = &action
                 && rng.chance(800)
             {
-                // A message that is not removed may be delivered again.
-                state.sent.remove(&(*from, *to, message.clone()));
+                // Remove most delivered messages from the network. The remaining messages may be
+                // delivered again as duplicates.
+                state.in_flight_messages.remove(&(*from, *to, message.clone()));
             }
             self.apply_action(&mut state, action);
         }

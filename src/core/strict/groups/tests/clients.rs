@@ -52,7 +52,7 @@ struct ClientOperation {
 
 #[derive(Debug, Default)]
 struct Client {
-    task: Option<ClientOperation>,
+    client_operation: Option<ClientOperation>,
     /// The version of each item that this client last observed.
     last_seen_versions: BTreeMap<u32, Version>,
 }
@@ -64,18 +64,18 @@ pub struct Clients {
     requests: BTreeMap<u64, usize>,
     last_id: u64,
     pub histories: BTreeMap<u32, Vec<Operation>>,
-    pub completed: u64,
+    pub completed_count: u64,
     pub is_stopped: bool,
 }
 
 impl Clients {
-    pub fn new(plan: &SimulationConfig) -> Self {
+    pub fn new(config: &SimulationConfig) -> Self {
         Clients {
-            clients: (0..plan.clients).map(|_| Client::default()).collect(),
+            clients: (0..config.clients).map(|_| Client::default()).collect(),
             requests: BTreeMap::new(),
             last_id: 0,
             histories: BTreeMap::new(),
-            completed: 0,
+            completed_count: 0,
             is_stopped: false,
         }
     }
@@ -98,23 +98,25 @@ impl TestCluster {
     pub fn handle_scenario_event(&mut self, event: ScenarioEvent) {
         match event {
             ScenarioEvent::Client(client) => {
-                if self.clients.clients[client].task.is_none() {
+                if self.clients.clients[client].client_operation.is_none() {
                     if self.clients.is_stopped {
                         return;
                     }
-                    let task = self.new_task(client);
-                    self.clients.clients[client].task = Some(task);
+                    let client_operation = self.generate_operation(client);
+                    self.clients.clients[client].client_operation = Some(client_operation);
                 }
-                self.send_task(client);
+                self.send_operation(client);
             }
             ScenarioEvent::ClientTimeout(request) => {
                 // The node did not respond, so the client retries on a random node.
                 let Some(client) = self.clients.requests.get(&request).copied() else {
                     return;
                 };
-                let task = self.clients.clients[client].task.as_mut();
-                if let Some(task) = task.filter(|task| task.latest_attempt == request) {
-                    task.may_have_applied = true;
+                let client_operation = self.clients.clients[client].client_operation.as_mut();
+                if let Some(client_operation) = client_operation
+                    .filter(|client_operation| client_operation.latest_attempt == request)
+                {
+                    client_operation.may_have_applied = true;
                     let delay_ms = self.rng.below(self.config.max_retry_delay_ms);
                     self.schedule_action(delay_ms, ScenarioEvent::Client(client));
                 }
@@ -137,7 +139,7 @@ impl TestCluster {
         }
     }
 
-    fn new_task(&mut self, client: usize) -> ClientOperation {
+    fn generate_operation(&mut self, client: usize) -> ClientOperation {
         let key = self.rng.below(u64::from(self.config.keys)) as u32;
         let last_seen = self.clients.clients[client].last_seen_versions.get(&key).copied();
         let condition = match self.rng.below(6) {
@@ -173,24 +175,24 @@ impl TestCluster {
     }
 
     /// Sends the next attempt of a client's operation to a random node.
-    fn send_task(&mut self, client: usize) {
+    fn send_operation(&mut self, client: usize) {
         self.clients.last_id += 1;
         let client_request_id = self.clients.last_id;
         let node = self.rng.below(self.config.nodes as u64) as usize;
-        let Some(task) = &mut self.clients.clients[client].task else {
+        let Some(client_operation) = &mut self.clients.clients[client].client_operation else {
             return;
         };
-        task.latest_attempt = client_request_id;
-        task.attempts += 1;
-        let is_first = task.attempts == 1;
+        client_operation.latest_attempt = client_request_id;
+        client_operation.attempts += 1;
+        let is_first = client_operation.attempts == 1;
         let payload = Request {
-            partition: Partition(task.key % self.config.partitions),
-            key: key(task.key),
-            kind: task.kind.clone(),
+            partition: Partition(client_operation.key % self.config.partitions),
+            key: key(client_operation.key),
+            kind: client_operation.kind.clone(),
             attempt: RequestAttempt {
-                request_id: task.request_id,
+                request_id: client_operation.request_id,
                 digest: 1,
-                sent_us: if is_first { 0 } else { task.sent_us },
+                sent_us: if is_first { 0 } else { client_operation.sent_us },
                 is_first,
             },
         };
@@ -198,7 +200,7 @@ impl TestCluster {
             format!("client {client} asks {node} ({client_request_id}): {payload:?}")
         });
         if !self.is_up(node) {
-            // The node is down, so the connection is refused.
+            // Retry after a short delay: the node is down, so the connection is refused.
             return self.schedule_action(20, ScenarioEvent::Client(client));
         }
         self.clients.requests.insert(client_request_id, client);
@@ -214,19 +216,24 @@ impl TestCluster {
         self.step(node, event);
     }
 
-    pub fn on_response(&mut self, request: u64, response: Response) {
-        self.log_trace(|| format!("response to {request}: {response:?}"));
-        let Some(client) = self.clients.requests.remove(&request) else {
-            let earlier = self.responses.insert(request, response);
-            assert!(earlier.is_none() && request > self.clients.last_id, "a second response");
+    pub fn on_response(&mut self, request_id: u64, response: Response) {
+        self.log_trace(|| format!("response to {request_id}: {response:?}"));
+        let Some(client) = self.clients.requests.remove(&request_id) else {
+            let earlier_response = self.responses.insert(request_id, response);
+            assert!(
+                earlier_response.is_none() && request_id > self.clients.last_id,
+                "a second response"
+            );
             return;
         };
-        let Some(mut task) = self.clients.clients[client].task.clone() else {
+        let Some(mut client_operation) = self.clients.clients[client].client_operation.clone()
+        else {
             return;
         };
         let has_succeeded =
             matches!(response, Response::Written { outcome: WriteOutcome::Done { .. }, .. });
-        if !self.is_attempt_of(&task, request) || (task.latest_attempt != request && !has_succeeded)
+        if !self.is_attempt_of(&client_operation, request_id)
+            || (client_operation.latest_attempt != request_id && !has_succeeded)
         {
             // Ignore responses to earlier operations, and rejections of earlier attempts.
             return;
@@ -234,50 +241,60 @@ impl TestCluster {
         match response {
             Response::Rejected(rejection) => {
                 assert_ne!(rejection, Rejection::IdempotencyKeyReused, "request ids are unique");
-                task.may_have_applied |=
+                client_operation.may_have_applied |=
                     rejection == Rejection::QuorumUnmet { may_have_applied: true };
-                if task.may_have_applied
+                if client_operation.may_have_applied
                     && rejection != Rejection::DedupRecordExpired
-                    && task.attempts < 6
+                    && client_operation.attempts < 6
                 {
                     let delay_ms = self.rng.below(self.config.max_retry_delay_ms);
-                    self.clients.clients[client].task = Some(task);
+                    self.clients.clients[client].client_operation = Some(client_operation);
                     return self.schedule_action(delay_ms, ScenarioEvent::Client(client));
                 }
-                if task.may_have_applied {
-                    self.record(client, &task, None);
+                if client_operation.may_have_applied {
+                    self.record_operation(client, &client_operation, None);
                 }
             }
             Response::Item(item) => {
                 let item = item.map(|item| (item.version, item.value));
-                self.record(client, &task, Some(RegisterResponse::Item(item)));
+                self.record_operation(
+                    client,
+                    &client_operation,
+                    Some(RegisterResponse::Item(item)),
+                );
             }
             Response::Written { outcome, returned_item } => {
-                if let Some(item) = returned_item.filter(|_| task.attempts == 1) {
-                    let get = ClientOperation { kind: RequestKind::Get, ..task.clone() };
+                if let Some(item) = returned_item.filter(|_| client_operation.attempts == 1) {
+                    let get =
+                        ClientOperation { kind: RequestKind::Get, ..client_operation.clone() };
                     let item = Some((item.version, item.value));
-                    self.record(client, &get, Some(RegisterResponse::Item(item)));
+                    self.record_operation(client, &get, Some(RegisterResponse::Item(item)));
                 }
-                self.record(client, &task, Some(RegisterResponse::Write(outcome)));
+                self.record_operation(
+                    client,
+                    &client_operation,
+                    Some(RegisterResponse::Write(outcome)),
+                );
             }
             other => unreachable!("unexpected response {other:?}"),
         }
-        self.clients.completed += 1;
-        self.clients.clients[client].task = None;
+        self.clients.completed_count += 1;
+        self.clients.clients[client].client_operation = None;
         let delay_ms = self.rng.below(self.config.max_think_time_ms);
         self.schedule_action(delay_ms, ScenarioEvent::Client(client));
     }
 
     /// Returns true if the request is an attempt of this operation rather than of an earlier one.
-    fn is_attempt_of(&self, task: &ClientOperation, request: u64) -> bool {
-        request > u128::from_be_bytes(task.request_id.0).wrapping_shr(64) as u64
+    fn is_attempt_of(&self, client_operation: &ClientOperation, client_request_id: u64) -> bool {
+        client_request_id
+            > u128::from_be_bytes(client_operation.request_id.0).wrapping_shr(64) as u64
     }
 
     /// Appends an operation to its item's history. `response` is `None` if the outcome is unknown.
-    fn record(
+    fn record_operation(
         &mut self,
         client: usize,
-        task: &ClientOperation,
+        client_operation: &ClientOperation,
         response: Option<RegisterResponse>,
     ) {
         self.logical_time += 1;
@@ -288,22 +305,22 @@ impl TestCluster {
             _ => None,
         };
         if let Some(version) = last_seen {
-            self.clients.clients[client].last_seen_versions.insert(task.key, version);
+            self.clients.clients[client].last_seen_versions.insert(client_operation.key, version);
         }
-        let kind = match task.kind.clone() {
+        let kind = match client_operation.kind.clone() {
             RequestKind::Get | RequestKind::GetStale => RegisterRequest::Get,
             RequestKind::Put { value, condition, .. } => RegisterRequest::Put { value, condition },
             RequestKind::Delete { condition } => RegisterRequest::Delete { condition },
             other => unreachable!("these clients do not send {other:?}"),
         };
-        let is_stale = task.kind == RequestKind::GetStale;
+        let is_stale = client_operation.kind == RequestKind::GetStale;
         let operation = Operation {
             client: format!("client {client}"),
-            invoked_at: if is_stale { 0 } else { task.invoked_at },
+            invoked_at: if is_stale { 0 } else { client_operation.invoked_at },
             request: kind,
             response: response.map(|response| (self.logical_time, response)),
         };
-        let history = self.clients.histories.entry(task.key).or_default();
+        let history = self.clients.histories.entry(client_operation.key).or_default();
         history.push(operation);
     }
 
@@ -368,20 +385,23 @@ impl TestCluster {
         }
         self.run_until(self.now_ms + 20_000 + 6 * self.config.max_retry_delay_ms);
         for client in &self.clients.clients {
-            assert!(client.task.is_none(), "a client still waits: {client:?}");
+            assert!(client.client_operation.is_none(), "a client still waits: {client:?}");
         }
     }
 
     /// Adds a final read of every item to the histories.
     pub fn read_all(&mut self) {
         for key in 0..self.config.keys {
-            let mut task = self.new_task(0);
-            task.key = key;
-            task.kind = RequestKind::Get;
-            self.clients.clients[0].task = Some(task);
-            self.send_task(0);
+            let mut client_operation = self.generate_operation(0);
+            client_operation.key = key;
+            client_operation.kind = RequestKind::Get;
+            self.clients.clients[0].client_operation = Some(client_operation);
+            self.send_operation(0);
             self.run_until(self.now_ms + 3_000);
-            assert!(self.clients.clients[0].task.is_none(), "the final read got no response");
+            assert!(
+                self.clients.clients[0].client_operation.is_none(),
+                "the final read got no response"
+            );
         }
     }
 }

@@ -8,7 +8,7 @@ use kinfold_causality::planted_bugs::PlantedBug;
 use kinfold_causality::range::KeyRange;
 
 use super::clients::key;
-use super::outages::{call_node, is_leader, is_success, put, three_node_cluster, value};
+use super::outages::{call_node, is_leader, is_success, item_value, put, three_node_cluster};
 use super::test_cluster::{SimulationConfig, TestCluster};
 use super::{assert_detected, run_simulation};
 use crate::request::{RangeScan, Rejection, RequestKind, Response, ScanProjection};
@@ -82,8 +82,8 @@ fn follower_repairs_corrupt_row_on_stale_read() {
     let mut cluster = three_node_cluster();
     cluster.run_until(cluster.now_ms + 1_000);
     cluster.corrupt_row(2, GROUP, &key(0));
-    let stale = call_node(&mut cluster, 2, &RequestKind::GetStale, 1_000);
-    assert_eq!(value(stale), Some(Bytes::from_static(b"first")));
+    let stale_read = call_node(&mut cluster, 2, &RequestKind::GetStale, 1_000);
+    assert_eq!(item_value(stale_read), Some(Bytes::from_static(b"first")));
     assert!(is_intact(&cluster, 2));
 }
 
@@ -98,7 +98,7 @@ fn scrub_repairs_row_that_no_client_reads() {
         assert!(is_intact(&cluster, node), "node {node}");
     }
     let read = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
-    assert_eq!(value(read), Some(Bytes::from_static(b"first")));
+    assert_eq!(item_value(read), Some(Bytes::from_static(b"first")));
 }
 
 #[test]
@@ -121,8 +121,8 @@ fn two_corrupt_replicas_repair_each_other() {
     cluster.corrupt_row(1, GROUP, &key(2));
     cluster.corrupt_row(1, GROUP, &key(3));
     for node in [0, 1] {
-        let stale = call_node(&mut cluster, node, &RequestKind::GetStale, 1_000);
-        assert_eq!(value(stale), Some(Bytes::from_static(b"first")));
+        let stale_read = call_node(&mut cluster, node, &RequestKind::GetStale, 1_000);
+        assert_eq!(item_value(stale_read), Some(Bytes::from_static(b"first")));
     }
     cluster.run_until(cluster.now_ms + 500);
     assert!(is_intact(&cluster, 0), "one corrupt row triggers a full scan");
@@ -136,28 +136,29 @@ fn client_gets_error_when_all_replicas_are_corrupt() {
     for node in 0..3 {
         cluster.corrupt_row(node, GROUP, &key(0));
     }
-    let rejected = call_node(&mut cluster, 1, &RequestKind::Get, 20_000);
-    let is_storage_error = matches!(rejected, Response::Rejected(Rejection::Storage(_)));
-    assert!(is_storage_error, "{rejected:?}");
-    let written = call_node(&mut cluster, 1, &put("second"), 20_000);
-    assert!(!is_success(&written), "a write cannot be evaluated against a corrupt row");
+    let read_response = call_node(&mut cluster, 1, &RequestKind::Get, 20_000);
+    let is_storage_error = matches!(read_response, Response::Rejected(Rejection::Storage(_)));
+    assert!(is_storage_error, "{read_response:?}");
+    let write_response = call_node(&mut cluster, 1, &put("second"), 20_000);
+    assert!(!is_success(&write_response), "a write cannot be evaluated against a corrupt row");
 }
 
-/// Row corruption in addition to all other faults.
-const CORRUPTION_PLAN: SimulationConfig =
+/// A simulation configuration that corrupts stored rows in addition to injecting the default
+/// faults.
+const CORRUPTION_CONFIG: SimulationConfig =
     SimulationConfig { nodes: 3, corrupts_rows: true, ..SimulationConfig::WITH_FAULTS };
 
 fn history_is_linearizable_under_row_corruption(seeds: Range<u64>) {
     for seed in seeds {
-        run_simulation(CORRUPTION_PLAN, seed, 6_000).unwrap_or_else(|error| panic!("{error}"));
+        run_simulation(CORRUPTION_CONFIG, seed, 6_000).unwrap_or_else(|error| panic!("{error}"));
     }
 }
 seeded_tests!(history_is_linearizable_under_row_corruption, quick: 2, full: 20);
 
 #[test]
 fn late_row_repair_response_is_ignored() {
-    // With these seeds, the repair response arrives after a snapshot transfer has begun, and after
-    // a write.
+    // With the first seed, the repair response arrives after a snapshot transfer has begun. With
+    // the second, it arrives after a write to the row.
     history_is_linearizable_under_row_corruption(371..372);
     history_is_linearizable_under_row_corruption(556..557);
 }
@@ -165,5 +166,5 @@ fn late_row_repair_response_is_ignored() {
 #[test]
 #[ignore = "full tier"]
 fn detects_repair_with_stale_row() {
-    assert_detected(PlantedBug::RepairedWithStaleRow, CORRUPTION_PLAN, 200, 6_000);
+    assert_detected(PlantedBug::RepairedWithStaleRow, CORRUPTION_CONFIG, 200, 6_000);
 }

@@ -50,8 +50,8 @@ fn idle_group_expires_dedup_records_and_quiesces() {
         assert_eq!(record_counts(&cluster), [1; 3]);
         cluster.run_until(cluster.now_ms + 3 * MINUTE_MS);
         assert_eq!(record_counts(&cluster), [0; 3]);
-        let messages = cluster.message_count;
+        let messages_before = cluster.message_count;
         cluster.run_until(cluster.now_ms + 15 * MINUTE_MS);
-        assert_eq!(cluster.message_count, messages);
+        assert_eq!(cluster.message_count, messages_before);
     }
 }

@@ -27,7 +27,7 @@ const ITEM_COUNT: u64 = 6;
 const PARTITIONS: u32 = 4;
 const HISTORY_PREFIX: KeyPrefix = KeyPrefix([1; 8]);
 
-const PLAN: SimulationConfig =
+const BASE_CONFIG: SimulationConfig =
     SimulationConfig { partitions: PARTITIONS, clients: 0, ..SimulationConfig::WITH_FAULTS };
 
 fn index(is_local: bool) -> SecondaryIndex {
@@ -168,7 +168,7 @@ fn replay_history(
 /// The entries of an index, by partition and key.
 type IndexEntries = BTreeMap<(Partition, ItemKey), Option<IndexEntry>>;
 
-fn entries(
+fn read_index_entries(
     cluster: &mut TestCluster,
     index: &SecondaryIndex,
     partition: Partition,
@@ -192,8 +192,8 @@ fn expected_entries(
     items.iter().map(entry).collect()
 }
 
-fn run_simulation(plan: SimulationConfig, seed: u64) -> Result<TestCluster, String> {
-    let mut cluster = TestCluster::new(plan, seed);
+fn run_simulation(config: SimulationConfig, seed: u64) -> Result<TestCluster, String> {
+    let mut cluster = TestCluster::new(config, seed);
     cluster.start_workload();
     while cluster.now_ms < 6_000 {
         let item = cluster.rng.below(ITEM_COUNT);
@@ -217,7 +217,7 @@ fn run_simulation(plan: SimulationConfig, seed: u64) -> Result<TestCluster, Stri
             return Err(format!("{partition:?} has undelivered outbox records"));
         }
         for index in [index(false), index(true)] {
-            actual.extend(entries(&mut cluster, &index, partition));
+            actual.extend(read_index_entries(&mut cluster, &index, partition));
             expected.extend(expected_entries(&index, partition, &items));
         }
     }
@@ -230,13 +230,13 @@ fn run_simulation(plan: SimulationConfig, seed: u64) -> Result<TestCluster, Stri
 
 fn histories_and_indexes_are_complete_under_faults(seeds: Range<u64>) {
     for seed in seeds {
-        let plan = SimulationConfig {
+        let config = SimulationConfig {
             nodes: 3 + (seed % 3) as usize,
             changes_membership: seed % 2 == 0,
             loses_disks: seed % 4 == 0,
-            ..PLAN
+            ..BASE_CONFIG
         };
-        run_simulation(plan, seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        run_simulation(config, seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 seeded_tests!(histories_and_indexes_are_complete_under_faults, quick: 2, full: 20);
@@ -252,15 +252,15 @@ fn derived_rows_survive_a_leader_that_is_still_receiving_a_snapshot() {
 #[ignore = "full tier"]
 fn detects_request_forwarded_without_index_definitions() {
     assert_bug_detected(PlantedBug::RequestOmitsDerivation, 0..20, |seed| {
-        run_simulation(PLAN, seed).err()
+        run_simulation(BASE_CONFIG, seed).err()
     });
 }
 
 #[test]
 fn local_index_reflects_transaction_once_acknowledged() {
-    let plan =
+    let config =
         SimulationConfig { partitions: PARTITIONS, max_read_ms: 30, ..SimulationConfig::NO_FAULTS };
-    let (mut cluster, local_index) = (TestCluster::new(plan, 1), index(true));
+    let (mut cluster, local_index) = (TestCluster::new(config, 1), index(true));
     for _ in 0..40 {
         let mut parts = vec![random_write(&mut cluster, 0), random_write(&mut cluster, 1)];
         if let RequestKind::Put { expiry, .. } = &mut parts[1].kind {
@@ -271,13 +271,13 @@ fn local_index_reflects_transaction_once_acknowledged() {
             matches!(response, Response::Transaction { is_committed: true, .. }),
             "{response:?}"
         );
-        let actual = entries(&mut cluster, &local_index, Partition(1));
+        let actual = read_index_entries(&mut cluster, &local_index, Partition(1));
         let items = scan_range(&mut cluster, Partition(1), KeyRange::for_table(TABLE));
         assert_eq!(actual, expected_entries(&local_index, Partition(1), &items));
     }
     // Check for quiescence well before the transaction records expire, after twenty minutes.
     cluster.run_until(cluster.now_ms + 30_000);
-    let messages = cluster.message_count;
+    let messages_before = cluster.message_count;
     cluster.run_until(cluster.now_ms + 60_000);
-    assert_eq!(cluster.message_count, messages, "quiescent groups send nothing");
+    assert_eq!(cluster.message_count, messages_before, "quiescent groups send nothing");
 }

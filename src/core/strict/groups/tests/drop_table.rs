@@ -3,14 +3,14 @@
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::range::KeyRange;
 
-use super::outages::{call_with_key, is_success, put, three_node_cluster, value};
+use super::outages::{call_with_key, is_success, item_value, put, three_node_cluster};
 use super::test_cluster::TestCluster;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, RangeScan, RangeScanPage, Rejection, RequestKind, Response,
     ScanProjection, StrictRequestId,
 };
 
-/// More items than one purge batch deletes.
+/// The number of items in the dropped table, chosen so that purging them takes several batches.
 const ITEM_COUNT: u32 = 1_200;
 
 fn key(table: u64, number: u32) -> ItemKey {
@@ -18,7 +18,7 @@ fn key(table: u64, number: u32) -> ItemKey {
 }
 
 /// Sends a request with a fresh id for one item of a table, and waits for the response.
-fn kind(
+fn call_for_item(
     cluster: &mut TestCluster,
     node: usize,
     (table, number): (u64, u32),
@@ -50,11 +50,11 @@ fn populated_cluster() -> TestCluster {
         limit: 1,
         max_bytes: 1,
     });
-    assert!(matches!(kind(&mut cluster, 0, (1, 0), &read_changes), Response::Changes(_)));
+    assert!(matches!(call_for_item(&mut cluster, 0, (1, 0), &read_changes), Response::Changes(_)));
     for number in 0..ITEM_COUNT {
-        assert!(is_success(&kind(&mut cluster, 0, (1, number), &put("old"))));
+        assert!(is_success(&call_for_item(&mut cluster, 0, (1, number), &put("old"))));
     }
-    assert!(is_success(&kind(&mut cluster, 0, (2, 0), &put("other"))));
+    assert!(is_success(&call_for_item(&mut cluster, 0, (2, 0), &put("other"))));
     cluster.run_until(cluster.now_ms + 1_000);
     assert_eq!(remaining_rows(&cluster, 1), [(ITEM_COUNT as usize, ITEM_COUNT as usize); 3]);
     cluster
@@ -63,7 +63,7 @@ fn populated_cluster() -> TestCluster {
 #[test]
 fn dropped_table_rejects_requests_and_is_purged() {
     let mut cluster = populated_cluster();
-    assert!(is_success(&kind(&mut cluster, 1, (1, 0), &RequestKind::DropTable)));
+    assert!(is_success(&call_for_item(&mut cluster, 1, (1, 0), &RequestKind::DropTable)));
     let scan_request = RequestKind::Scan(RangeScan {
         range: KeyRange::for_table(TableId(1)),
         reverse: false,
@@ -82,22 +82,22 @@ fn dropped_table_rejects_requests_and_is_purged() {
             &scan_request,
             &RequestKind::Delete { condition: crate::request::Condition::None },
         ] {
-            assert_table_dropped(kind(&mut cluster, node, (1, 7), request));
+            assert_table_dropped(call_for_item(&mut cluster, node, (1, 7), request));
         }
     }
     // Crash the leader in the middle of the purge.
     assert_ne!(remaining_rows(&cluster, 1)[1].0, 0, "there is more than one step");
     cluster.crash(0);
-    assert_table_dropped(kind(&mut cluster, 1, (1, 7), &put("late")));
+    assert_table_dropped(call_for_item(&mut cluster, 1, (1, 7), &put("late")));
     cluster.start(0);
     cluster.run_until(cluster.now_ms + 3_000);
     assert_eq!(remaining_rows(&cluster, 1), [(0, 0); 3]);
     assert_eq!(remaining_rows(&cluster, 2), [(1, 0); 3]);
     // A table recreated with the same name has a different id.
-    assert_eq!(value(kind(&mut cluster, 2, (3, 7), &RequestKind::Get)), None);
-    assert!(is_success(&kind(&mut cluster, 2, (3, 7), &put("new"))));
+    assert_eq!(item_value(call_for_item(&mut cluster, 2, (3, 7), &RequestKind::Get)), None);
+    assert!(is_success(&call_for_item(&mut cluster, 2, (3, 7), &put("new"))));
     assert!(
-        is_success(&kind(&mut cluster, 0, (1, 0), &RequestKind::DropTable)),
+        is_success(&call_for_item(&mut cluster, 0, (1, 0), &RequestKind::DropTable)),
         "dropping is idempotent"
     );
 
@@ -106,8 +106,8 @@ fn dropped_table_rejects_requests_and_is_purged() {
         cluster.crash(node);
         cluster.start(node);
     }
-    assert_table_dropped(kind(&mut cluster, 2, (1, 7), &put("late")));
-    let Response::ScanPage(RangeScanPage { items, .. }) = kind(
+    assert_table_dropped(call_for_item(&mut cluster, 2, (1, 7), &put("late")));
+    let Response::ScanPage(RangeScanPage { items, .. }) = call_for_item(
         &mut cluster,
         0,
         (2, 0),
@@ -126,7 +126,7 @@ fn dropped_table_rejects_requests_and_is_purged() {
 #[test]
 fn dedup_records_of_dropped_table_expire_after_retention() {
     let mut cluster = populated_cluster();
-    assert!(is_success(&kind(&mut cluster, 1, (1, 0), &RequestKind::DropTable)));
+    assert!(is_success(&call_for_item(&mut cluster, 1, (1, 0), &RequestKind::DropTable)));
     let dedup_record_count = |cluster: &TestCluster| {
         let replicas = cluster.nodes.iter().flat_map(|node| node.store.groups.values());
         replicas.map(|replica| replica.dedup_records.len()).max()
@@ -136,14 +136,14 @@ fn dedup_records_of_dropped_table_expire_after_retention() {
         dedup_record_count(&cluster) > Some(ITEM_COUNT as usize),
         "records are retained for ten minutes"
     );
-    // The records must still expire after a restart.
+    // Restart all nodes: the deduplication records must still expire afterwards.
     for node in 0..3 {
         cluster.crash(node);
         cluster.start(node);
     }
     cluster.run_until(cluster.now_ms + 3 * 60_000);
     assert_eq!(dedup_record_count(&cluster), Some(0));
-    let messages = cluster.message_count;
+    let messages_before = cluster.message_count;
     cluster.run_until(cluster.now_ms + 60_000);
-    assert_eq!(cluster.message_count, messages, "nothing is left to do");
+    assert_eq!(cluster.message_count, messages_before, "nothing is left to do");
 }

@@ -2,7 +2,7 @@
 
 use kinfold_causality::planted_bugs::{self, PlantedBug};
 
-use super::outages::{call_node, is_leader, is_success, put, three_node_cluster, value};
+use super::outages::{call_node, is_leader, is_success, item_value, put, three_node_cluster};
 use super::test_cluster::{START_TIME_US, TestCluster};
 use crate::request::{ExpiryPolicy, RequestKind};
 
@@ -18,7 +18,7 @@ fn put_with_expiry(expiry: ExpiryPolicy) -> RequestKind {
 }
 
 fn item_exists(cluster: &mut TestCluster, node: usize) -> bool {
-    value(call_node(cluster, node, &RequestKind::Get, 5_000)).is_some()
+    item_value(call_node(cluster, node, &RequestKind::Get, 5_000)).is_some()
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn expired_item_is_absent_on_all_nodes() {
     cluster.run_until(cluster.now_ms + 1_000);
     assert!(!item_exists(&mut cluster, 2));
     cluster.run_until(cluster.now_ms + 100);
-    assert_eq!(value(call_node(&mut cluster, 0, &RequestKind::GetStale, 1_000)), None);
+    assert_eq!(item_value(call_node(&mut cluster, 0, &RequestKind::GetStale, 1_000)), None);
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn expired_item_is_deleted_without_requests() {
 }
 
 /// Returns true if a lock lasts its full TTL despite a clock jump and a leader failure.
-fn is_held() -> bool {
+fn lock_lasts_full_ttl() -> bool {
     let mut cluster = three_node_cluster();
     let lock = put_with_expiry(ExpiryPolicy::After(5_000_000));
     assert!(is_success(&call_node(&mut cluster, 1, &lock, 1_000)));
@@ -88,14 +88,14 @@ fn is_held() -> bool {
 
 #[test]
 fn lock_may_expire_late_but_never_early() {
-    assert!(is_held());
+    assert!(lock_lasts_full_ttl());
 }
 
 #[test]
 #[ignore = "full tier"]
 fn detects_early_lock_expiry() {
-    assert!(is_held());
+    assert!(lock_lasts_full_ttl());
     for bug in [PlantedBug::LockExpiresByWallClock, PlantedBug::LockTtlNotRestarted] {
-        assert!(!planted_bugs::with_bug(bug, is_held), "{bug:?} was not detected");
+        assert!(!planted_bugs::with_bug(bug, lock_lasts_full_ttl), "{bug:?} was not detected");
     }
 }

@@ -14,9 +14,9 @@ use serde::de::DeserializeOwned;
 
 use super::clients::key;
 use super::derived::derivation;
-use super::outages::{call_node, call_with_key, is_success, put, three_node_cluster, value};
+use super::outages::{call_node, call_with_key, is_success, item_value, put, three_node_cluster};
 use super::rng::Rng;
-use super::test_cluster::{SimulationConfig, TestCluster, id};
+use super::test_cluster::{SimulationConfig, TestCluster, node_id};
 use crate::derived::{Derivation, IndexTask, KeyPrefix};
 use crate::entry::{Command, Entry};
 use crate::groups::{Effect, Event, MemberReply, Message};
@@ -31,23 +31,25 @@ use crate::transactions::{
     Transaction, TransactionAttempt, TransactionPart, TransactionRecord, TransactionStep,
 };
 
-/// How many earlier messages the mutator keeps to take parts from.
+/// How many earlier messages the message mutator keeps for splicing into later messages.
 const POOL_SIZE: usize = 64;
 /// How many times the mutator tries to find a mutation that decodes and passes validation.
 const MAX_MUTATION_ATTEMPTS: usize = 20;
 
-/// Mutates some of the messages in flight. Like the frame decoder, it lets only well-formed ones pass.
+/// Randomly mutates messages in flight. Like the real frame decoder, the mutator lets only
+/// well-formed messages through.
 pub struct Mutator {
     rng: Rng,
-    /// How many of a thousand messages are mutated. Rare kinds are mutated more often.
+    /// How many of a thousand messages are mutated. Snapshot and bootstrap messages, which are
+    /// rare, are mutated four times as often.
     permille: u64,
-    pool: Vec<Message>,
-    mutated: u64,
+    earlier_messages: Vec<Message>,
+    mutation_count: u64,
 }
 
 impl Mutator {
     fn new(seed: u64, permille: u64) -> Self {
-        Mutator { rng: Rng(!seed), permille, pool: Vec::new(), mutated: 0 }
+        Mutator { rng: Rng(!seed), permille, earlier_messages: Vec::new(), mutation_count: 0 }
     }
 
     /// Returns the message, or a mutation of it.
@@ -59,19 +61,22 @@ impl Mutator {
         let mut candidates = (0..MAX_MUTATION_ATTEMPTS).filter_map(|_| {
             if self.rng.chance(200) { self.splice(&message) } else { self.change_bytes(&message) }
         });
-        let mutated =
+        let mutated_message =
             candidates.find(|candidate| *candidate != message && candidate.is_well_formed());
-        self.mutated += u64::from(mutated.is_some());
-        if self.pool.len() == POOL_SIZE {
-            self.pool.swap_remove(self.rng.below(POOL_SIZE as u64) as usize);
+        self.mutation_count += u64::from(mutated_message.is_some());
+        if self.earlier_messages.len() == POOL_SIZE {
+            self.earlier_messages.swap_remove(self.rng.below(POOL_SIZE as u64) as usize);
         }
-        self.pool.push(message.clone());
-        mutated.unwrap_or(message)
+        self.earlier_messages.push(message.clone());
+        mutated_message.unwrap_or(message)
     }
 
-    /// Replaces requests and responses by those of an earlier message, and replays its other parts.
+    /// Replaces a message's requests and replies with those of a random earlier message, and
+    /// appends that earlier message's Raft, snapshot and bootstrap parts.
     fn splice(&mut self, message: &Message) -> Option<Message> {
-        let other = self.pool.get(self.rng.below(self.pool.len() as u64) as usize)?;
+        let other = self
+            .earlier_messages
+            .get(self.rng.below(self.earlier_messages.len() as u64) as usize)?;
         let mut message = message.clone();
         for ((_, reply), (_, other)) in message.replies.iter_mut().zip(&other.replies) {
             reply.clone_from(other);
@@ -88,9 +93,11 @@ impl Mutator {
     /// Replaces one varint of the encoding by a nearby or an extreme number.
     fn change_bytes(&mut self, message: &Message) -> Option<Message> {
         let bytes = postcard::to_stdvec(message).ok()?;
-        let starts = (0..bytes.len()).filter(|offset| *offset == 0 || bytes[offset - 1] < 0x80);
-        let starts: Vec<usize> = starts.collect();
-        let (head, rest) = bytes.split_at(starts[self.rng.below(starts.len() as u64) as usize]);
+        let varint_offsets =
+            (0..bytes.len()).filter(|offset| *offset == 0 || bytes[offset - 1] < 0x80);
+        let varint_offsets: Vec<usize> = varint_offsets.collect();
+        let (head, rest) =
+            bytes.split_at(varint_offsets[self.rng.below(varint_offsets.len() as u64) as usize]);
         let (old, tail) = postcard::take_from_bytes::<u64>(rest).ok()?;
         let new = match self.rng.below(8) {
             0 => 0,
@@ -187,42 +194,44 @@ fn random_request(rng: &mut Rng) -> Request {
 /// Runs a cluster with faults and mutated messages, and returns how many were mutated. Every response to a
 /// client must match its request.
 fn run_with_mutations(seed: u64) -> u64 {
-    let plan = SimulationConfig {
+    let config = SimulationConfig {
         clients: 0,
         changes_membership: seed.is_multiple_of(2),
         corrupts_rows: seed.is_multiple_of(3),
         ..SimulationConfig::WITH_FAULTS
     };
-    let mut cluster = TestCluster::new(plan, seed);
+    let mut cluster = TestCluster::new(config, seed);
     cluster.allows_divergence = true;
     cluster.mutator = Some(Mutator::new(seed, [10, 30, 100][seed as usize % 3]));
     cluster.start_workload();
     let mut sent_requests = BTreeMap::new();
     for number in 1..=400 {
-        let node = cluster.rng.below(plan.nodes as u64) as usize;
+        let node = cluster.rng.below(config.nodes as u64) as usize;
         cluster.step(node, Event::SetDerivations(vec![derivation()]));
         match cluster.rng.below(200) {
             0 => cluster.step(
                 node,
-                Event::Recover { lost_nodes: Some(vec![id((node + 1) % 4), id((node + 2) % 4)]) },
+                Event::Recover {
+                    lost_nodes: Some(vec![node_id((node + 1) % 4), node_id((node + 2) % 4)]),
+                },
             ),
             1..5 => cluster.step(node, Event::CheckStatus),
             _ => {}
         }
-        let sent = Arc::new(random_request(&mut cluster.rng));
-        sent_requests.insert(number, sent.clone());
+        let sent_request = Arc::new(random_request(&mut cluster.rng));
+        sent_requests.insert(number, sent_request.clone());
         cluster.step(
             node,
-            Event::Client { client_request_id: number, request: sent, timeout_ms: 1_000 },
+            Event::Client { client_request_id: number, request: sent_request, timeout_ms: 1_000 },
         );
         cluster.run_until(cluster.now_ms + 15);
     }
     cluster.run_until(cluster.now_ms + 2_000);
     for (number, response) in &cluster.responses {
-        let sent = &sent_requests[number].kind;
-        assert!(response.matches(sent), "{response:?} for {sent:?}");
+        let sent_request = &sent_requests[number].kind;
+        assert!(response.matches(sent_request), "{response:?} for {sent_request:?}");
     }
-    cluster.mutator.map_or(0, |mutator| mutator.mutated)
+    cluster.mutator.map_or(0, |mutator| mutator.mutation_count)
 }
 
 fn mutated_messages_cause_no_panic(seeds: Range<u64>) {
@@ -242,10 +251,10 @@ fn recode<T: DeserializeOwned>(value: &impl serde::Serialize) -> T {
 }
 
 /// Returns an AppendEntries message with no-op entries at these indexes.
-fn append(before: u64, indexes: &[u64]) -> raft::Message {
+fn append_entries_message(prev_index: u64, indexes: &[u64]) -> raft::Message {
     let entry = |index: &u64| Entry { term: 1, index: *index, command: Command::Noop };
     let entries: Vec<Entry> = indexes.iter().map(entry).collect();
-    recode(&(1_u64, 0_u8, (before, 1_u64), entries, [0_u8; 4]))
+    recode(&(1_u64, 0_u8, (prev_index, 1_u64), entries, [0_u8; 4]))
 }
 
 /// Returns an empty message from this node.
@@ -261,19 +270,19 @@ fn message_from(cluster: &TestCluster, node: usize) -> Message {
 
 #[test]
 fn entries_must_be_consecutive() {
-    assert!(append(4, &[5, 6]).is_well_formed());
+    assert!(append_entries_message(4, &[5, 6]).is_well_formed());
     for indexes in [&[6][..], &[4], &[5, 7], &[5, 5]] {
-        assert!(!append(4, indexes).is_well_formed(), "{indexes:?}");
+        assert!(!append_entries_message(4, indexes).is_well_formed(), "{indexes:?}");
     }
-    assert!(!append(u64::MAX, &[]).is_well_formed());
+    assert!(!append_entries_message(u64::MAX, &[]).is_well_formed());
 }
 
 #[test]
 fn peer_cannot_create_a_group_outside_the_layout() {
     let mut cluster = three_node_cluster();
     let mut message = message_from(&cluster, 0);
-    message.raft.push((Partition(1), append(0, &[1])));
-    cluster.step(1, Event::Peer { from: id(0), message });
+    message.raft.push((Partition(1), append_entries_message(0, &[1])));
+    cluster.step(1, Event::Peer { from: node_id(0), message });
     cluster.run_until(cluster.now_ms + 100);
     assert_eq!(cluster.nodes[1].store.groups.len(), 1);
 }
@@ -300,17 +309,17 @@ fn mismatched_response_is_ignored_and_the_request_completes() {
         };
         let mut message = message_from(&cluster, sender);
         message.replies.push((sent.requests[0].rpc_id, MemberReply::Response(response)));
-        cluster.step(1, Event::Peer { from: id(sender), message });
+        cluster.step(1, Event::Peer { from: node_id(sender), message });
         cluster.execute_effects(1, effects);
         cluster.run_until(cluster.now_ms + 5_000);
         let response = cluster.responses.remove(&1).expect("the request completes");
-        assert_eq!(value(response), Some("first".into()));
-        assert_eq!(cluster.faults.len(), 1, "{:?}", cluster.faults);
+        assert_eq!(item_value(response), Some("first".into()));
+        assert_eq!(cluster.logged_faults.len(), 1, "{:?}", cluster.logged_faults);
     }
 }
 
 /// Stores a transaction record, as a faulty coordinator could, and returns its transaction.
-fn plant_record(
+fn store_transaction_record(
     cluster: &mut TestCluster,
     started_us: u64,
     responses: Option<Vec<Option<Response>>>,
@@ -337,7 +346,7 @@ fn plant_record(
 #[test]
 fn transaction_record_with_too_few_responses_yields_an_unknown_outcome() {
     let mut cluster = three_node_cluster();
-    let txn = plant_record(&mut cluster, 1, Some(Vec::new()));
+    let txn = store_transaction_record(&mut cluster, 1, Some(Vec::new()));
     let parts =
         vec![TransactionPart { partition: txn.record_partition, key: key(0), kind: put("second") }];
     let transact = RequestKind::Transact(Box::new(Transaction { parts }));
@@ -350,7 +359,7 @@ fn transaction_record_with_too_few_responses_yields_an_unknown_outcome() {
 fn transaction_record_from_the_far_future_expires() {
     for started_us in [u64::MAX - 1, u64::MAX] {
         let mut cluster = three_node_cluster();
-        let txn = plant_record(&mut cluster, started_us, None);
+        let txn = store_transaction_record(&mut cluster, started_us, None);
         cluster.advance_wall_clocks(3_600_000);
         cluster.run_until(cluster.now_ms + 5_000);
         assert!(
@@ -358,7 +367,8 @@ fn transaction_record_from_the_far_future_expires() {
                 .items
                 .contains_key(&txn.record_key())
         );
-        // This write checks whether old responses are due to expire.
+        // Send a write, which makes the leader check whether old deduplication records are due to
+        // expire.
         call_node(
             &mut cluster,
             1,
@@ -406,8 +416,8 @@ fn edit_with_an_invalid_number_is_rejected() {
     };
     let mut cluster = three_node_cluster();
     let mut bytes = edit.encode();
-    let digits = bytes.windows(2).position(|pair| pair == b"77").expect("the digits");
-    bytes[digits..digits + 2].copy_from_slice("é".as_bytes());
+    let digits_offset = bytes.windows(2).position(|pair| pair == b"77").expect("the digits");
+    bytes[digits_offset..digits_offset + 2].copy_from_slice("é".as_bytes());
     let edit = RequestKind::DynamoDbWrite(Bytes::from(bytes));
     let response =
         call_with_key(&mut cluster, 1, (&key(1), &edit), 1_000, (StrictRequestId([9; 16]), true));
@@ -423,14 +433,15 @@ fn edit_with_an_invalid_number_is_rejected() {
 /// Checks that `wrap` decodes at depth 1 and fails, without overflowing the stack, at a great depth.
 fn check_nesting<T: serde::Serialize + DeserializeOwned>(inner: T, wrap: impl Fn(T) -> T) {
     let encode = |value: &T| postcard::to_stdvec(value).expect("the value encodes");
-    let once = wrap(inner);
-    let short = encode(&once);
-    let long = encode(&wrap(once));
-    assert!(postcard::from_bytes::<T>(&short).is_ok());
+    let wrapped_once = wrap(inner);
+    let depth_one_bytes = encode(&wrapped_once);
+    let depth_two_bytes = encode(&wrap(wrapped_once));
+    assert!(postcard::from_bytes::<T>(&depth_one_bytes).is_ok());
     // Each level adds the same prefix and suffix, and the encodings first differ at the innermost value.
-    let prefix = short.iter().zip(&long).take_while(|(a, b)| a == b).count();
-    let deep = short[..prefix].repeat(100_000);
-    assert!(postcard::from_bytes::<T>(&deep).is_err());
+    let prefix_len =
+        depth_one_bytes.iter().zip(&depth_two_bytes).take_while(|(a, b)| a == b).count();
+    let deeply_nested_bytes = depth_one_bytes[..prefix_len].repeat(100_000);
+    assert!(postcard::from_bytes::<T>(&deeply_nested_bytes).is_err());
 }
 
 #[test]

@@ -7,9 +7,9 @@ use kinfold_causality::planted_bugs::PlantedBug;
 
 use super::clients::ScenarioEvent;
 use super::outages::is_leader;
-use super::status::check_id;
+use super::status::run_status_check;
 use super::store::SimulatedStore;
-use super::test_cluster::{SimulationConfig, TestCluster, id};
+use super::test_cluster::{SimulationConfig, TestCluster, node_id};
 use super::witness::{await_writes, start_writes, write_all};
 use super::{assert_detected, run_simulation};
 use crate::entry::{Member, Membership};
@@ -19,7 +19,8 @@ use crate::tests::seeded_tests;
 impl TestCluster {
     /// Picks a random new layout, which each node learns after a random delay.
     pub fn randomize_layout(&mut self) {
-        // Disk loss and corruption cannot be repaired without other replicas.
+        // Keep at least three nodes if data can be lost: disk loss and corruption cannot be
+        // repaired without other replicas.
         let has_data_loss = self.config.loses_disks || self.config.corrupts_rows;
         let min_nodes = if has_data_loss { 3 } else { 1 };
         let count = self.rng.between(min_nodes, self.config.nodes as u64) as usize;
@@ -44,14 +45,14 @@ impl TestCluster {
             let has_full_state = replica.is_some_and(|replica| replica.missing.is_none());
             other == node || store.store_id != member.store_id || !has_full_state
         };
-        let survives = |partition: Partition, voters: &[Member]| {
-            let lost = voters.iter().filter(|voter| is_lost(partition, voter));
-            voters.is_empty() || lost.count() * 2 < voters.len()
+        let keeps_majority = |partition: Partition, voters: &[Member]| {
+            let lost_voters = voters.iter().filter(|voter| is_lost(partition, voter));
+            voters.is_empty() || lost_voters.count() * 2 < voters.len()
         };
         let is_safe = |partition: Partition, members: &Membership| {
-            let is_learner = members.learners.iter().any(|element| element.node == id(node));
+            let is_learner = members.learners.iter().any(|element| element.node == node_id(node));
             let voter_sets = [&members.voters, &members.outgoing_voters];
-            !is_learner && voter_sets.iter().all(|voters| survives(partition, voters))
+            !is_learner && voter_sets.iter().all(|voters| keeps_majority(partition, voters))
         };
         self.nodes.iter().all(|other| {
             let groups = other.groups.iter().flat_map(|groups| groups.groups.iter());
@@ -94,7 +95,7 @@ impl TestCluster {
             for (node, node_state) in self.nodes.iter().enumerate() {
                 let replica = node_state.store.groups.get(&group);
                 let replica = replica.filter(|replica| !replica.state.members.voters.is_empty());
-                if replica.is_some() != primaries.contains(&id(node)) {
+                if replica.is_some() != primaries.contains(&node_id(node)) {
                     return Err(format!("node {node} and partition {partition}: {replica:?}"));
                 }
                 let Some(replica) = replica else { continue };
@@ -113,8 +114,9 @@ impl TestCluster {
     }
 }
 
-/// Continuous layout changes and disk losses, in addition to all other faults.
-const CHURN_PLAN: SimulationConfig = SimulationConfig {
+/// A simulation configuration with continuous layout changes and disk losses, in addition to the
+/// default faults.
+const CHURN_CONFIG: SimulationConfig = SimulationConfig {
     nodes: 5,
     keys: 6,
     changes_membership: true,
@@ -124,13 +126,13 @@ const CHURN_PLAN: SimulationConfig = SimulationConfig {
 
 fn membership_churn_and_disk_loss_lose_no_data(seeds: Range<u64>) {
     for seed in seeds {
-        let plan = SimulationConfig {
+        let config = SimulationConfig {
             nodes: 3 + (seed % 4) as usize,
             loses_disks: seed % 3 > 0,
-            ..CHURN_PLAN
+            ..CHURN_CONFIG
         };
         let mut cluster =
-            run_simulation(plan, seed, 8_000).unwrap_or_else(|error| panic!("{error}"));
+            run_simulation(config, seed, 8_000).unwrap_or_else(|error| panic!("{error}"));
         if let Err(error) = cluster.check_placement() {
             println!("{}", cluster.trace.take().unwrap_or_default().join("\n"));
             panic!("seed {seed}: {error}");
@@ -144,14 +146,14 @@ seeded_tests!(membership_churn_and_disk_loss_lose_no_data, quick: 2, full: 20);
 fn planted_snapshot_bugs_are_detected() {
     use PlantedBug::{SnapshotKeepsOldItems, SnapshotOmitsDedupTable, StaleSnapshotPageApplied};
     for bug in [SnapshotKeepsOldItems, StaleSnapshotPageApplied, SnapshotOmitsDedupTable] {
-        assert_detected(bug, CHURN_PLAN, 200, 8_000);
+        assert_detected(bug, CHURN_CONFIG, 200, 8_000);
     }
-    assert_detected(PlantedBug::ServesWithoutFullState, LAGGING_FOLLOWER_PLAN, 200, 8_000);
+    assert_detected(PlantedBug::ServesWithoutFullState, LAGGING_FOLLOWER_CONFIG, 200, 8_000);
 }
 
-/// Followers lag far enough to need large snapshots, and may be elected before the transfer
-/// completes.
-const LAGGING_FOLLOWER_PLAN: SimulationConfig = SimulationConfig {
+/// A simulation configuration in which followers lag far enough to need large snapshots, and may be
+/// elected before the transfer completes.
+const LAGGING_FOLLOWER_CONFIG: SimulationConfig = SimulationConfig {
     nodes: 3,
     partitions: 1,
     keys: 40,
@@ -164,7 +166,7 @@ const LAGGING_FOLLOWER_PLAN: SimulationConfig = SimulationConfig {
 
 fn lagging_followers_catch_up_through_snapshots(seeds: Range<u64>) {
     for seed in seeds {
-        let mut cluster = run_simulation(LAGGING_FOLLOWER_PLAN, seed, 6_000)
+        let mut cluster = run_simulation(LAGGING_FOLLOWER_CONFIG, seed, 6_000)
             .unwrap_or_else(|error| panic!("{error}"));
         if let Err(error) = cluster.check_placement() {
             println!("{}", cluster.trace.take().unwrap_or_default().join("\n"));
@@ -176,8 +178,8 @@ seeded_tests!(lagging_followers_catch_up_through_snapshots, quick: 2, full: 20);
 
 #[test]
 fn replicas_follow_cluster_growing_and_shrinking() {
-    let plan = SimulationConfig { partitions: 40, ..SimulationConfig::NO_FAULTS };
-    let mut cluster = TestCluster::new(plan, 1);
+    let config = SimulationConfig { partitions: 40, ..SimulationConfig::NO_FAULTS };
+    let mut cluster = TestCluster::new(config, 1);
     for layout in [vec![0], vec![0, 1, 2], vec![1, 2], vec![2]] {
         cluster.layout = layout;
         for node in 0..3 {
@@ -198,9 +200,9 @@ fn replicas_follow_cluster_growing_and_shrinking() {
             assert_eq!(may_leave(node), !cluster.layout.contains(&node));
         }
         cluster.run_until(cluster.now_ms + 10_000);
-        let messages = cluster.message_count;
+        let messages_before = cluster.message_count;
         cluster.run_until(cluster.now_ms + 60_000);
-        assert_eq!(cluster.message_count, messages, "quiescent groups send nothing");
+        assert_eq!(cluster.message_count, messages_before, "quiescent groups send nothing");
     }
 }
 
@@ -208,7 +210,7 @@ impl TestCluster {
     /// Advances the simulation until the status reports no under-replicated partition.
     fn await_full_replication(&mut self, seed: u64) {
         let until_ms = self.now_ms + 60_000;
-        while let Some(report) = check_id(self, 1).first() {
+        while let Some(report) = run_status_check(self, 1).first() {
             let nodes = self.nodes.iter().filter_map(|node| node.groups.as_ref());
             let members = nodes.map(|groups| groups.groups.get(&report.partition));
             assert!(
@@ -243,14 +245,14 @@ impl TestCluster {
 /// Uses more groups than the concurrency limits for membership changes and snapshots, so that some
 /// must queue.
 fn membership_changes_of_many_groups_survive_crashes(seeds: Range<u64>) {
-    let plan = SimulationConfig {
+    let config = SimulationConfig {
         partitions: 48,
         max_delay_ms: 40,
         max_read_ms: 40,
         ..SimulationConfig::NO_FAULTS
     };
     for seed in seeds {
-        let mut cluster = TestCluster::new(plan, seed);
+        let mut cluster = TestCluster::new(config, seed);
         let victim = (seed % 3) as usize;
         for layout in [vec![0], vec![0, 1, 2]] {
             cluster.layout = layout;
@@ -295,7 +297,7 @@ impl TestCluster {
 /// Models an operator who replaces the next node as soon as the status is healthy, while groups are
 /// still moving to the previous replacement.
 fn many_groups_recover_from_successive_disk_losses(seeds: Range<u64>) {
-    let plan = SimulationConfig {
+    let config = SimulationConfig {
         nodes: 4,
         partitions: 48,
         max_delay_ms: 30,
@@ -303,7 +305,7 @@ fn many_groups_recover_from_successive_disk_losses(seeds: Range<u64>) {
         ..SimulationConfig::NO_FAULTS
     };
     for seed in seeds {
-        let mut cluster = TestCluster::new(plan, seed);
+        let mut cluster = TestCluster::new(config, seed);
         write_all(&mut cluster, 0);
         for _ in 0..6 {
             let node = cluster.rng.below(4) as usize;
@@ -341,8 +343,8 @@ seeded_tests!(many_groups_recover_from_successive_disk_losses, quick: 2, full: 2
 
 #[test]
 fn quiescent_groups_replace_a_removed_leader() {
-    let plan = SimulationConfig { nodes: 4, partitions: 8, ..SimulationConfig::NO_FAULTS };
-    let mut cluster = TestCluster::new(plan, 1);
+    let config = SimulationConfig { nodes: 4, partitions: 8, ..SimulationConfig::NO_FAULTS };
+    let mut cluster = TestCluster::new(config, 1);
     write_all(&mut cluster, 0);
     cluster.run_until(cluster.now_ms + 600_000);
     cluster.crash(0);
@@ -353,13 +355,13 @@ fn quiescent_groups_replace_a_removed_leader() {
 
 #[test]
 fn write_is_rerouted_when_leader_leaves_group_during_store_read() {
-    let plan = SimulationConfig { nodes: 4, partitions: 1, ..SimulationConfig::NO_FAULTS };
-    let mut cluster = TestCluster::new(plan, 1);
+    let config = SimulationConfig { nodes: 4, partitions: 1, ..SimulationConfig::NO_FAULTS };
+    let mut cluster = TestCluster::new(config, 1);
     write_all(&mut cluster, 0);
     assert!(is_leader(&cluster, 0));
     cluster.config.max_read_ms = u32::MAX.into();
     let requests = start_writes(&mut cluster, 0);
-    cluster.config = plan;
+    cluster.config = config;
     cluster.set_cluster_nodes(vec![1, 2, 3]);
     await_writes(&mut cluster, &requests);
 }

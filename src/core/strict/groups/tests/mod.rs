@@ -36,23 +36,23 @@ use test_cluster::{SimulationConfig, TestCluster};
 
 /// Runs one simulation. Fails if a history is not linearizable or the replicas diverge.
 fn run_simulation(
-    plan: SimulationConfig,
+    config: SimulationConfig,
     seed: u64,
     duration_ms: u64,
 ) -> Result<TestCluster, String> {
-    let mut world = TestCluster::new(plan, seed);
-    world.start_workload();
-    world.run_until(duration_ms);
-    world.finish();
-    world.read_all();
-    check_consistency(world, seed)
+    let mut cluster = TestCluster::new(config, seed);
+    cluster.start_workload();
+    cluster.run_until(duration_ms);
+    cluster.finish();
+    cluster.read_all();
+    check_consistency(cluster, seed)
 }
 
-fn check_consistency(mut world: TestCluster, seed: u64) -> Result<TestCluster, String> {
-    let violation = (world.clients.histories.iter())
+fn check_consistency(mut cluster: TestCluster, seed: u64) -> Result<TestCluster, String> {
+    let violation = (cluster.clients.histories.iter())
         .find_map(|(key, history)| Some((*key, linearizability::check(history).err()?)));
-    let divergent_key = (0..world.config.keys).find(|number| {
-        let replicas = world.nodes.iter().flat_map(|node| node.store.groups.values());
+    let divergent_key = (0..cluster.config.keys).find(|number| {
+        let replicas = cluster.nodes.iter().flat_map(|node| node.store.groups.values());
         let mut items = replicas
             .filter(|replica| replica.state.applied.0 > 0 && replica.missing.is_none())
             .filter_map(|replica| replica.items.get(&key(*number)));
@@ -62,12 +62,12 @@ fn check_consistency(mut world: TestCluster, seed: u64) -> Result<TestCluster, S
     let error = match (violation.clone(), divergent_key) {
         (Some((key, violation)), _) => format!("seed {seed}, item {key}: {violation}"),
         (None, Some(key)) => format!("seed {seed}: the replicas of item {key} differ"),
-        (None, None) => return Ok(world),
+        (None, None) => return Ok(cluster),
     };
-    if let (Some((key, _)), true) = (&violation, world.trace.is_some()) {
-        println!("HISTORY {:#?}", world.clients.histories[key]);
+    if let (Some((key, _)), true) = (&violation, cluster.trace.is_some()) {
+        println!("HISTORY {:#?}", cluster.clients.histories[key]);
     }
-    if let Some(trace) = world.trace.take() {
+    if let Some(trace) = cluster.trace.take() {
         println!("{}", trace.join("\n"));
     }
     Err(error)
@@ -75,33 +75,33 @@ fn check_consistency(mut world: TestCluster, seed: u64) -> Result<TestCluster, S
 
 #[test]
 fn single_node_serves_without_network_messages() {
-    let plan = SimulationConfig { nodes: 1, replicas: 1, ..SimulationConfig::NO_FAULTS };
-    let world = run_simulation(plan, 1, 500).unwrap();
-    assert!(world.clients.completed > 20, "{}", world.clients.completed);
-    assert_eq!(world.message_count, 0);
+    let config = SimulationConfig { nodes: 1, replicas: 1, ..SimulationConfig::NO_FAULTS };
+    let cluster = run_simulation(config, 1, 500).unwrap();
+    assert!(cluster.clients.completed_count > 20, "{}", cluster.clients.completed_count);
+    assert_eq!(cluster.message_count, 0);
 }
 
 #[test]
 fn three_nodes_converge_and_quiesce() {
-    let mut world = run_simulation(SimulationConfig::NO_FAULTS, 2, 2_000).unwrap();
-    assert!(world.clients.completed > 100, "{}", world.clients.completed);
-    world.run_until(world.now_ms + 10_000);
-    let messages = world.message_count;
-    world.run_until(world.now_ms + 60_000);
-    assert_eq!(world.message_count, messages, "quiescent groups send nothing");
+    let mut cluster = run_simulation(SimulationConfig::NO_FAULTS, 2, 2_000).unwrap();
+    assert!(cluster.clients.completed_count > 100, "{}", cluster.clients.completed_count);
+    cluster.run_until(cluster.now_ms + 10_000);
+    let messages_before = cluster.message_count;
+    cluster.run_until(cluster.now_ms + 60_000);
+    assert_eq!(cluster.message_count, messages_before, "quiescent groups send nothing");
 }
 
 fn history_is_linearizable_under_faults(seeds: Range<u64>) {
     let (mut completed, mut faults) = (0, 0);
     for seed in seeds.clone() {
-        let plan = SimulationConfig {
+        let config = SimulationConfig {
             nodes: 3 + (seed % 3) as usize,
             replicas: if seed % 7 == 0 { 2 } else { 3 },
             ..SimulationConfig::WITH_FAULTS
         };
-        let world = run_simulation(plan, seed, 6_000).unwrap_or_else(|error| panic!("{error}"));
-        completed += world.clients.completed;
-        faults += world.faults.len();
+        let cluster = run_simulation(config, seed, 6_000).unwrap_or_else(|error| panic!("{error}"));
+        completed += cluster.clients.completed_count;
+        faults += cluster.logged_faults.len();
     }
     println!("{faults} reports");
     println!("{} responses per run", completed / seeds.count() as u64);
@@ -109,10 +109,11 @@ fn history_is_linearizable_under_faults(seeds: Range<u64>) {
 seeded_tests!(history_is_linearizable_under_faults, quick: 3, full: 20);
 
 /// Asserts that one of the first `runs` seeds finds a planted bug.
-fn assert_detected(bug: PlantedBug, plan: SimulationConfig, runs: u64, duration_ms: u64) {
+fn assert_detected(bug: PlantedBug, config: SimulationConfig, runs: u64, duration_ms: u64) {
     assert_bug_detected(bug, 0..runs, |seed| {
-        // Some checks, such as that every request gets a response, are assertions of the simulator.
-        let run = catch_unwind(|| run_simulation(plan, seed, duration_ms).err());
+        // Count a panic as a detection: some checks, for example that every request gets a
+        // response, are assertions in the simulator.
+        let run = catch_unwind(|| run_simulation(config, seed, duration_ms).err());
         run.unwrap_or_else(|_| Some("the simulator panicked".to_owned()))
     });
 }
@@ -135,7 +136,7 @@ fn planted_bugs_are_detected() {
 }
 
 /// Slow clients, some of which retry after half an hour.
-const LATE_RETRY_PLAN: SimulationConfig = SimulationConfig {
+const LATE_RETRY_CONFIG: SimulationConfig = SimulationConfig {
     max_retry_delay_ms: 30 * 60 * 1_000,
     max_think_time_ms: 60_000,
     fault_interval_ms: 30_000,
@@ -145,13 +146,16 @@ const LATE_RETRY_PLAN: SimulationConfig = SimulationConfig {
 
 #[test]
 fn retry_after_dedup_expiry_is_not_executed_again() {
-    let world =
-        run_simulation(LATE_RETRY_PLAN, 1, 3_600_000).unwrap_or_else(|error| panic!("{error}"));
-    println!("{} messages {} moments {} ms", world.message_count, world.logical_time, world.now_ms);
+    let cluster =
+        run_simulation(LATE_RETRY_CONFIG, 1, 3_600_000).unwrap_or_else(|error| panic!("{error}"));
+    println!(
+        "{} messages {} moments {} ms",
+        cluster.message_count, cluster.logical_time, cluster.now_ms
+    );
 }
 
 #[test]
 #[ignore = "full tier"]
 fn detects_dedup_expiry_without_log_entry() {
-    assert_detected(PlantedBug::DedupExpiredLocally, LATE_RETRY_PLAN, 20, 3_600_000);
+    assert_detected(PlantedBug::DedupExpiredLocally, LATE_RETRY_CONFIG, 20, 3_600_000);
 }

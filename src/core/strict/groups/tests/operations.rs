@@ -9,7 +9,7 @@ use kinfold_causality::id::Partition;
 use kinfold_causality::planted_bugs::PlantedBug;
 
 use super::clients::key;
-use super::outages::{call_node, call_with_id, is_success, put, three_node_cluster, value};
+use super::outages::{call_node, call_with_id, is_success, item_value, put, three_node_cluster};
 use super::test_cluster::{SimulationConfig, TestCluster};
 use crate::groups::Event;
 use crate::request::{
@@ -18,7 +18,7 @@ use crate::request::{
 };
 use crate::tests::assert_bug_detected;
 
-fn add(number: i64) -> RequestKind {
+fn add_request(number: i64) -> RequestKind {
     RequestKind::ApplyOperation {
         operation: number.to_string().into(),
         expiry: ExpiryPolicy::Unchanged,
@@ -27,7 +27,7 @@ fn add(number: i64) -> RequestKind {
 }
 
 /// Returns the counter value that an operation produced, or `None` if it did not succeed.
-fn sum(response: &Response) -> Option<i64> {
+fn counter_value(response: &Response) -> Option<i64> {
     match response {
         Response::Written { outcome: WriteOutcome::OperationApplied { value, .. }, .. } => {
             std::str::from_utf8(value).ok()?.parse().ok()
@@ -41,20 +41,20 @@ fn rejected_operation_changes_nothing() {
     let mut cluster = three_node_cluster();
     let delete = RequestKind::Delete { condition: Condition::None };
     assert!(is_success(&call_node(&mut cluster, 1, &delete, 1_000)));
-    assert_eq!(sum(&call_node(&mut cluster, 1, &add(2), 1_000)), Some(2));
+    assert_eq!(counter_value(&call_node(&mut cluster, 1, &add_request(2), 1_000)), Some(2));
     let request_id = StrictRequestId([9; 16]);
-    let rejected = call_with_id(&mut cluster, 2, &add(-3), 1_000, (request_id, false));
+    let rejection = call_with_id(&mut cluster, 2, &add_request(-3), 1_000, (request_id, false));
     let reason = |response: &Response| match response {
         Response::Written { outcome: WriteOutcome::OperationRejected { reason, .. }, .. } => {
             Some(reason.clone())
         }
         _ => None,
     };
-    assert!(reason(&rejected).is_some(), "{rejected:?}");
-    assert_eq!(sum(&call_node(&mut cluster, 0, &add(5), 1_000)), Some(7));
-    let retry = call_with_id(&mut cluster, 1, &add(-3), 1_000, (request_id, false));
-    assert_eq!(reason(&retry), reason(&rejected), "a retry gets the original rejection");
-    let current_value = value(call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
+    assert!(reason(&rejection).is_some(), "{rejection:?}");
+    assert_eq!(counter_value(&call_node(&mut cluster, 0, &add_request(5), 1_000)), Some(7));
+    let retry = call_with_id(&mut cluster, 1, &add_request(-3), 1_000, (request_id, false));
+    assert_eq!(reason(&retry), reason(&rejection), "a retry gets the original rejection");
+    let current_value = item_value(call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
     assert_eq!(current_value, Some(Bytes::from_static(b"7")));
 }
 
@@ -62,17 +62,17 @@ fn rejected_operation_changes_nothing() {
 /// once.
 fn run_concurrent_increments(seed: u64) -> Result<(), String> {
     const CLIENTS: u64 = 40;
-    let plan = SimulationConfig { partitions: 1, ..SimulationConfig::NO_FAULTS };
-    let mut cluster = TestCluster::new(plan, seed);
+    let config = SimulationConfig { partitions: 1, ..SimulationConfig::NO_FAULTS };
+    let mut cluster = TestCluster::new(config, seed);
     cluster.run_until(500);
     let mut returned_sums = BTreeSet::new();
-    let mut waiting: BTreeSet<u64> = (1..=CLIENTS).collect();
+    let mut pending_clients: BTreeSet<u64> = (1..=CLIENTS).collect();
     for attempt in 0..20 {
-        for client in waiting.clone() {
+        for client in pending_clients.clone() {
             let request = Request {
                 partition: Partition(0),
                 key: key(0),
-                kind: add(1),
+                kind: add_request(1),
                 attempt: RequestAttempt {
                     request_id: StrictRequestId(u128::from(client).to_be_bytes()),
                     digest: 1,
@@ -96,8 +96,8 @@ fn run_concurrent_increments(seed: u64) -> Result<(), String> {
         }
         cluster.run_until(cluster.now_ms + 2_500);
         for (request, response) in std::mem::take(&mut cluster.responses) {
-            if let Some(sum) = sum(&response)
-                && waiting.remove(&(request % 1_000))
+            if let Some(sum) = counter_value(&response)
+                && pending_clients.remove(&(request % 1_000))
                 && !returned_sums.insert(sum)
             {
                 return Err(format!("seed {seed}: two clients received {sum}"));
@@ -105,10 +105,10 @@ fn run_concurrent_increments(seed: u64) -> Result<(), String> {
         }
     }
     let last = returned_sums.last().copied().unwrap_or_default();
-    if waiting.is_empty() && last == CLIENTS as i64 {
+    if pending_clients.is_empty() && last == CLIENTS as i64 {
         Ok(())
     } else {
-        Err(format!("seed {seed}: {waiting:?} still wait, and the sum is {last}"))
+        Err(format!("seed {seed}: {pending_clients:?} still wait, and the sum is {last}"))
     }
 }
 
@@ -127,8 +127,8 @@ fn detects_operation_that_misses_an_applied_entry() {
     });
 }
 
-/// Returns true if a put that races with a running operation is serialized either before or after
-/// it.
+/// Returns true if a put that races with a running counter operation is serialized either before or
+/// after that operation.
 fn racing_put_is_preserved(seed: u64) -> bool {
     let mut cluster = three_node_cluster();
     cluster.rng.0 ^= seed;
@@ -152,7 +152,7 @@ fn racing_put_is_preserved(seed: u64) -> bool {
         other => other,
     };
     assert!(is_success(&call_node(&mut cluster, 1, &number(b"5"), 1_000)));
-    for (index, kind) in [add(1), number(b"100")].into_iter().enumerate() {
+    for (index, kind) in [add_request(1), number(b"100")].into_iter().enumerate() {
         let client = Event::Client {
             client_request_id: 1 + index as u64,
             request: request(1 + index as u128, kind),
@@ -162,8 +162,8 @@ fn racing_put_is_preserved(seed: u64) -> bool {
         cluster.run_until(cluster.now_ms + 1);
     }
     cluster.run_until(cluster.now_ms + 1_000);
-    let sum = sum(&cluster.responses[&1]);
-    let final_value = value(call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
+    let sum = counter_value(&cluster.responses[&1]);
+    let final_value = item_value(call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
     match sum {
         Some(6) => final_value == Some(Bytes::from_static(b"100")),
         Some(101) => final_value == Some(Bytes::from_static(b"101")),

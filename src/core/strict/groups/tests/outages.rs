@@ -19,8 +19,8 @@ use crate::tests::seeded_tests;
 
 /// Returns a three-node cluster with one group, led by node 0.
 pub fn three_node_cluster() -> TestCluster {
-    let plan = SimulationConfig { partitions: 1, ..SimulationConfig::NO_FAULTS };
-    let mut cluster = TestCluster::new(plan, 1);
+    let config = SimulationConfig { partitions: 1, ..SimulationConfig::NO_FAULTS };
+    let mut cluster = TestCluster::new(config, 1);
     assert!(is_success(&call_node(&mut cluster, 1, &put("first"), 5_000)));
     assert!(is_leader(&cluster, 0), "the preferred leader is elected");
     cluster
@@ -98,7 +98,7 @@ pub fn call_with_key(
     panic!("no response before the deadline");
 }
 
-pub fn value(response: Response) -> Option<Bytes> {
+pub fn item_value(response: Response) -> Option<Bytes> {
     match response {
         Response::Item(item) => item.map(|item: Item| item.value),
         other => panic!("{other:?}"),
@@ -114,20 +114,20 @@ fn leader_crash_delays_writes_only_briefly() {
     assert!(cluster.now_ms < start_ms + 1_500, "{}", cluster.now_ms - start_ms);
     cluster.start(0);
     let read = call_node(&mut cluster, 0, &RequestKind::Get, 5_000);
-    assert_eq!(value(read), Some(Bytes::from_static(b"second")));
+    assert_eq!(item_value(read), Some(Bytes::from_static(b"second")));
 }
 
 #[test]
 fn idle_group_elects_leader_on_next_request() {
     let mut cluster = three_node_cluster();
     cluster.run_until(cluster.now_ms + 600_000);
-    let messages = cluster.message_count;
+    let messages_before = cluster.message_count;
     cluster.crash(0);
     cluster.run_until(cluster.now_ms + 10_000);
-    assert_eq!(cluster.message_count, messages, "an idle group holds no election");
+    assert_eq!(cluster.message_count, messages_before, "an idle group holds no election");
     let start_ms = cluster.now_ms;
     let read = call_node(&mut cluster, 1, &RequestKind::Get, 5_000);
-    assert_eq!(value(read), Some(Bytes::from_static(b"first")));
+    assert_eq!(item_value(read), Some(Bytes::from_static(b"first")));
     assert!(cluster.now_ms < start_ms + 1_500, "{}", cluster.now_ms - start_ms);
 }
 
@@ -142,7 +142,7 @@ fn acknowledged_write_survives_power_loss() {
     }
     let start_ms = cluster.now_ms;
     let read = call_node(&mut cluster, 2, &RequestKind::Get, 5_000);
-    assert_eq!(value(read), Some(Bytes::from_static(b"first")));
+    assert_eq!(item_value(read), Some(Bytes::from_static(b"first")));
     assert!(cluster.now_ms < start_ms + 1_500, "{}", cluster.now_ms - start_ms);
 }
 
@@ -154,16 +154,16 @@ fn graceful_shutdown_transfers_leadership_quickly() {
     assert!(is_success(&call_node(&mut cluster, 1, &put("second"), 5_000)));
     assert!(cluster.now_ms < start_ms + 200, "{}", cluster.now_ms - start_ms);
     assert!(!is_leader(&cluster, 0));
-    let stopping = cluster.nodes[0].groups.as_ref();
-    assert!(stopping.is_some_and(RaftGroups::may_stop));
+    let stopping_groups = cluster.nodes[0].groups.as_ref();
+    assert!(stopping_groups.is_some_and(RaftGroups::may_stop));
 }
 
 /// Repeatedly restarts the leader's node, as in a rolling upgrade, while a client writes through
 /// another node.
 fn write_latency_stays_low_during_rolling_restart(seeds: Range<u64>) {
     for seed in seeds {
-        let plan = SimulationConfig { partitions: 1, ..SimulationConfig::NO_FAULTS };
-        let mut cluster = TestCluster::new(plan, seed);
+        let config = SimulationConfig { partitions: 1, ..SimulationConfig::NO_FAULTS };
+        let mut cluster = TestCluster::new(config, seed);
         assert!(is_success(&call_node(&mut cluster, 1, &put("first"), 5_000)));
         for turn in 0..6 {
             let leader =
@@ -198,16 +198,17 @@ fn isolated_node_rejects_requests_with_quorum_error() {
         cluster.blocked_links.extend([(2, other), (other, 2)]);
     }
     cluster.run_until(cluster.now_ms + 500);
-    let rejected = call_node(&mut cluster, 2, &put("lost"), 1_000);
+    let rejection = call_node(&mut cluster, 2, &put("lost"), 1_000);
     let quorum_error =
         |may_have_applied| Response::Rejected(Rejection::QuorumUnmet { may_have_applied });
-    assert_eq!(rejected, quorum_error(false));
+    assert_eq!(rejection, quorum_error(false));
     assert_eq!(call_node(&mut cluster, 2, &RequestKind::Get, 1_000), quorum_error(false));
     // The isolated node still serves stale reads of committed data.
-    let stale = call_node(&mut cluster, 2, &RequestKind::GetStale, 1_000);
-    assert_eq!(value(stale), Some(Bytes::from_static(b"first")));
+    let stale_read = call_node(&mut cluster, 2, &RequestKind::GetStale, 1_000);
+    assert_eq!(item_value(stale_read), Some(Bytes::from_static(b"first")));
     assert!(is_success(&call_node(&mut cluster, 1, &put("second"), 1_000)));
-    // An isolated leader may append the write before it notices, so the outcome is unknown.
+    // An isolated leader may append the write before noticing the network partition, so the outcome
+    // is unknown.
     cluster.blocked_links.clear();
     cluster.run_until(cluster.now_ms + 1_000);
     cluster.blocked_links.extend([(0, 1), (1, 0), (0, 2), (2, 0)]);
@@ -216,21 +217,21 @@ fn isolated_node_rejects_requests_with_quorum_error() {
 
 #[test]
 fn single_node_with_full_disk_reports_storage_error() {
-    let plan =
+    let config =
         SimulationConfig { nodes: 1, replicas: 1, partitions: 1, ..SimulationConfig::NO_FAULTS };
-    let mut cluster = TestCluster::new(plan, 1);
+    let mut cluster = TestCluster::new(config, 1);
     assert!(is_success(&call_node(&mut cluster, 0, &put("first"), 1_000)));
     cluster.nodes[0].store.is_full = true;
     // The first write after the disk fills up may still be persisted by a retry.
     let indeterminate = Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true });
     assert_eq!(call_node(&mut cluster, 0, &put("second"), 500), indeterminate);
-    let rejected = call_node(&mut cluster, 0, &put("third"), 500);
-    let full = Rejection::Storage("the disk is full".into());
-    assert_eq!(rejected, Response::Rejected(full));
+    let rejection = call_node(&mut cluster, 0, &put("third"), 500);
+    let disk_full_error = Rejection::Storage("the disk is full".into());
+    assert_eq!(rejection, Response::Rejected(disk_full_error));
     cluster.nodes[0].store.is_full = false;
     cluster.run_until(cluster.now_ms + 2_000);
     let read = call_node(&mut cluster, 0, &RequestKind::Get, 1_000);
-    assert_eq!(value(read), Some(Bytes::from_static(b"second")));
+    assert_eq!(item_value(read), Some(Bytes::from_static(b"second")));
 }
 
 #[test]
@@ -240,15 +241,15 @@ fn request_is_relayed_when_leader_is_unreachable() {
     cluster.run_until(cluster.now_ms + 1_000);
     assert!(is_success(&call_node(&mut cluster, 2, &put("second"), 5_000)));
     let read = call_node(&mut cluster, 2, &RequestKind::Get, 5_000);
-    assert_eq!(value(read), Some(Bytes::from_static(b"second")));
+    assert_eq!(item_value(read), Some(Bytes::from_static(b"second")));
     assert!(is_leader(&cluster, 0), "the leader is unchanged");
 }
 
-/// Returns what a deposed leader reads after its followers have elected another one.
+/// Returns the value read through a deposed leader after its followers have elected a new leader.
 fn read_from_deposed_leader() -> Option<Bytes> {
     let mut cluster = three_node_cluster();
     let read = call_node(&mut cluster, 0, &RequestKind::Get, 1_000);
-    assert_eq!(value(read), Some(Bytes::from_static(b"first")));
+    assert_eq!(item_value(read), Some(Bytes::from_static(b"first")));
     cluster.run_until(cluster.now_ms + 600_000);
     // Pause and isolate the leader, so that it misses the election.
     let until_ms = cluster.now_ms + 4_000;
@@ -257,10 +258,10 @@ fn read_from_deposed_leader() -> Option<Bytes> {
     assert!(is_success(&call_node(&mut cluster, 2, &put("second"), 3_900)));
     cluster.run_until(until_ms);
     cluster.blocked_links.clear();
-    // The deposed leader's failure detector has not fired yet either.
+    // Clear the deposed leader's suspected peers, as if its failure detector had not fired yet.
     let leader = cluster.nodes[0].groups.as_mut().expect("the node is running");
     leader.ctx.down_nodes.clear();
-    value(call_node(&mut cluster, 0, &RequestKind::Get, 5_000))
+    item_value(call_node(&mut cluster, 0, &RequestKind::Get, 5_000))
 }
 
 #[test]
@@ -272,8 +273,9 @@ fn vote_for_new_leader_invalidates_batched_read_index() {
 #[ignore = "full tier"]
 fn detects_uncounted_term_changes() {
     assert_eq!(read_from_deposed_leader(), Some(Bytes::from_static(b"second")));
-    let old = planted_bugs::with_bug(PlantedBug::TermChangeIgnored, read_from_deposed_leader);
-    assert_eq!(old, Some(Bytes::from_static(b"first")));
+    let stale_value =
+        planted_bugs::with_bug(PlantedBug::TermChangeIgnored, read_from_deposed_leader);
+    assert_eq!(stale_value, Some(Bytes::from_static(b"first")));
 }
 
 #[test]
@@ -285,7 +287,7 @@ fn retry_gets_original_response() {
     let retry = call_with_id(&mut cluster, 2, &put("second"), 1_000, (request_id, false));
     assert_eq!(first, retry);
     let read = call_node(&mut cluster, 2, &RequestKind::Get, 1_000);
-    assert_eq!(value(read), Some(Bytes::from_static(b"third")));
+    assert_eq!(item_value(read), Some(Bytes::from_static(b"third")));
     // The rejection of a retried request is also recorded for deduplication.
     let request_id = StrictRequestId([8; 16]);
     let create = RequestKind::Put {
@@ -294,11 +296,11 @@ fn retry_gets_original_response() {
         expiry: ExpiryPolicy::Never,
         condition: Condition::Absent,
     };
-    let rejected = call_with_id(&mut cluster, 1, &create, 1_000, (request_id, false));
+    let rejection = call_with_id(&mut cluster, 1, &create, 1_000, (request_id, false));
     let delete = RequestKind::Delete { condition: Condition::None };
     assert!(is_success(&call_node(&mut cluster, 1, &delete, 1_000)));
     let retry = call_with_id(&mut cluster, 1, &create, 1_000, (request_id, false));
-    match (rejected, retry) {
+    match (rejection, retry) {
         (Response::Written { outcome, .. }, Response::Written { outcome: retry, .. }) => {
             assert_eq!(outcome, retry);
         }
@@ -316,7 +318,7 @@ fn full_disk_on_one_node_does_not_block_writes() {
     cluster.nodes[0].store.is_full = false;
     cluster.run_until(cluster.now_ms + 3_000);
     let read = call_node(&mut cluster, 0, &RequestKind::GetStale, 1_000);
-    assert_eq!(value(read), Some(Bytes::from_static(b"third")));
+    assert_eq!(item_value(read), Some(Bytes::from_static(b"third")));
     let replica = |node: usize| &cluster.nodes[node].store.groups[&Partition(0)];
     assert_eq!(replica(0).state.applied, replica(1).state.applied);
     assert_eq!(replica(0).dedup_records, replica(1).dedup_records);
@@ -338,18 +340,18 @@ fn node_recovers_after_failed_commit_and_disk_stall() {
     cluster.schedule_event(1, 2, NodeEvent::FsyncDone);
     cluster.run_until(cluster.now_ms + 3_000);
     let read = call_node(&mut cluster, 2, &RequestKind::GetStale, 1_000);
-    assert_eq!(value(read), Some(Bytes::from_static(b"third")));
+    assert_eq!(item_value(read), Some(Bytes::from_static(b"third")));
 }
 
 #[test]
 fn node_recovers_when_one_pipelined_commit_fails() {
-    let plan =
+    let config =
         SimulationConfig { nodes: 5, replicas: 5, partitions: 1, ..SimulationConfig::NO_FAULTS };
-    let mut cluster = TestCluster::new(plan, 1);
+    let mut cluster = TestCluster::new(config, 1);
     assert!(is_success(&call_node(&mut cluster, 1, &put("first"), 5_000)));
     cluster.run_until(cluster.now_ms + 1_000);
-    // The commit of a vote fails. The later commits with the new leader's entries would leave no
-    // log gap, but must fail too.
+    // Make the store commit that persists a vote fail. The later commits, which hold the new
+    // leader's entries, must fail too, although they would leave no gap in the log.
     cluster.nodes[4].store.stalls_after = Some(0);
     cluster.crash(0);
     assert!(is_success(&call_node(&mut cluster, 1, &put("second"), 10_000)));
@@ -372,11 +374,11 @@ fn node_recovers_when_one_pipelined_commit_fails() {
 fn quiescent_group_catches_up_member_after_undetected_restart() {
     let mut cluster = three_node_cluster();
     cluster.run_until(cluster.now_ms + 5_000);
-    let before = cluster.nodes[2].store.clone();
+    let old_store = cluster.nodes[2].store.clone();
     assert!(is_success(&call_node(&mut cluster, 0, &put("second"), 5_000)));
     cluster.run_until(cluster.now_ms + 5_000);
     cluster.crash(2);
-    cluster.nodes[2].store = before;
+    cluster.nodes[2].store = old_store;
     cluster.start(2);
     cluster.run_until(cluster.now_ms + 10_000);
     let replica = |node: usize| &cluster.nodes[node].store.groups[&Partition(0)];

@@ -22,7 +22,7 @@ pub fn items_as_of(
         started_txns.filter_map(|(_, element)| element.transaction).collect();
     let mut undone_txns = BTreeSet::new();
     loop {
-        let (mut old_items, count) = (BTreeMap::new(), undone_txns.len());
+        let (mut old_items, previous_undone_count) = (BTreeMap::new(), undone_txns.len());
         for (time_us, record) in records {
             let belongs_to = |txn_ids: &BTreeSet<_>| {
                 record.transaction.is_some_and(|element| txn_ids.contains(&element))
@@ -33,7 +33,7 @@ pub fn items_as_of(
                 undone_txns.extend(record.transaction);
             }
         }
-        if undone_txns.len() == count {
+        if undone_txns.len() == previous_undone_count {
             let item_at_target = |(key, current): (&ItemKey, &Item)| {
                 let item = old_items.get(key).map_or(Some(current), |old| old.as_ref());
                 Some((key.clone(), item?.clone()))

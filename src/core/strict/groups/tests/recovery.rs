@@ -8,8 +8,8 @@ use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::planted_bugs::PlantedBug;
 
-use super::outages::{call_node, is_success, put, three_node_cluster, value};
-use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster, id};
+use super::outages::{call_node, is_success, item_value, put, three_node_cluster};
+use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster, node_id};
 use super::witness::write_all;
 use crate::groups::Event;
 use crate::linearizability::RegisterResponse;
@@ -19,7 +19,7 @@ use crate::tests::{assert_bug_detected, seeded_tests};
 /// Runs a forced reconfiguration from `node`. Returns the reset partitions, or `None` if it does
 /// not finish within 20 seconds.
 fn recover(cluster: &mut TestCluster, node: usize, lost: &[usize]) -> Option<Vec<Partition>> {
-    let lost_nodes = Some(lost.iter().copied().map(id).collect());
+    let lost_nodes = Some(lost.iter().copied().map(node_id).collect());
     cluster.step(node, Event::Recover { lost_nodes });
     (0..20_000).find_map(|_| {
         cluster.run_until(cluster.now_ms + 1);
@@ -38,11 +38,11 @@ fn version(response: &Response) -> u64 {
 #[test]
 fn sole_survivor_serves_after_forced_reconfiguration() {
     let mut cluster = three_node_cluster();
-    let before = version(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
+    let initial_version = version(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
     cluster.run_until(cluster.now_ms + 1_000);
     // Commit one more write that the future survivor does not receive.
     cluster.blocked_links.extend([(0, 1), (1, 0), (2, 1), (1, 2)]);
-    let lost = version(&call_node(&mut cluster, 0, &put("lost"), 1_000));
+    let lost_version = version(&call_node(&mut cluster, 0, &put("lost"), 1_000));
     cluster.crash(0);
     cluster.crash(2);
     cluster.blocked_links.clear();
@@ -52,24 +52,24 @@ fn sole_survivor_serves_after_forced_reconfiguration() {
     let reset_partitions = recover(&mut cluster, 1, &[0, 2]).expect("recovery finishes");
     println!("after {} ms", cluster.now_ms - start_ms);
     assert_eq!(reset_partitions, [Partition(0)]);
-    let observed = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
-    assert!(version(&observed) > lost && lost > before);
-    assert_eq!(value(observed.clone()), Some(Bytes::from_static(b"first")));
-    let written = call_node(&mut cluster, 1, &put("second"), 1_000);
-    assert!(version(&written) > version(&observed));
+    let read_response = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
+    assert!(version(&read_response) > lost_version && lost_version > initial_version);
+    assert_eq!(item_value(read_response.clone()), Some(Bytes::from_static(b"first")));
+    let write_response = call_node(&mut cluster, 1, &put("second"), 1_000);
+    assert!(version(&write_response) > version(&read_response));
     // The reconfiguration and the new write must survive a restart.
     cluster.crash(1);
     cluster.start(1);
     let read = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
-    assert_eq!(version(&read), version(&written));
-    assert_eq!(value(read), Some(Bytes::from_static(b"second")));
+    assert_eq!(version(&read), version(&write_response));
+    assert_eq!(item_value(read), Some(Bytes::from_static(b"second")));
     // The lost nodes return, and must not bring back their old state.
     cluster.start(0);
     cluster.start(2);
     cluster.run_until(cluster.now_ms + 5_000);
     for node in 0..3 {
         let read = call_node(&mut cluster, node, &RequestKind::Get, 1_000);
-        assert_eq!(version(&read), version(&written), "at node {node}");
+        assert_eq!(version(&read), version(&write_response), "at node {node}");
     }
     assert_eq!(recover(&mut cluster, 1, &[]), Some(Vec::new()), "no group needs another reset");
 }
@@ -87,21 +87,24 @@ fn versions_after_recovery_exceed_restored_versions() {
     // The backup comes from a cluster whose clocks are half an hour ahead.
     item.version = Version(START_TIME_US + LATER_MS * 1_000 + 1_800_000_000);
     let restore = RequestKind::Restore { item: Box::new(item), keeps_version: true };
-    let restored = version(&call_node(&mut cluster, 1, &restore, 1_000));
+    let restored_version = version(&call_node(&mut cluster, 1, &restore, 1_000));
     cluster.run_until(cluster.now_ms + 1_000);
     cluster.crash(0);
     cluster.crash(2);
     cluster.run_until(cluster.now_ms + 2_000);
     assert_eq!(recover(&mut cluster, 1, &[0, 2]), Some(vec![Partition(0)]));
-    let observed = version(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
-    let written = version(&call_node(&mut cluster, 1, &put("next"), 1_000));
-    assert!(restored < observed && observed < written, "{restored}, {observed}, {written}");
+    let read_version = version(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
+    let written_version = version(&call_node(&mut cluster, 1, &put("next"), 1_000));
+    assert!(
+        restored_version < read_version && read_version < written_version,
+        "{restored_version}, {read_version}, {written_version}"
+    );
 }
 
 #[test]
 fn recovery_waits_for_all_survivors() {
-    let plan = SimulationConfig { nodes: 5, partitions: 5, ..SimulationConfig::NO_FAULTS };
-    let mut cluster = TestCluster::new(plan, 1);
+    let config = SimulationConfig { nodes: 5, partitions: 5, ..SimulationConfig::NO_FAULTS };
+    let mut cluster = TestCluster::new(config, 1);
     cluster.run_until(3_000);
     for node in 0..3 {
         cluster.crash(node);
@@ -115,8 +118,8 @@ fn recovery_waits_for_all_survivors() {
     assert_eq!(reset_partitions, Some(vec![Partition(0), Partition(4)]));
 }
 
-/// Returns all versions that clients have observed.
-fn versions(cluster: &TestCluster) -> Vec<u64> {
+/// Returns all item versions that clients have observed.
+fn observed_versions(cluster: &TestCluster) -> Vec<u64> {
     let histories = cluster.clients.histories.values().flatten();
     let versions = histories.filter_map(|operation| match &operation.response.as_ref()?.1 {
         RegisterResponse::Item(Some((version, _))) => Some(version.0),
@@ -127,7 +130,7 @@ fn versions(cluster: &TestCluster) -> Vec<u64> {
 }
 
 /// Returns the item values of the most up-to-date surviving replica of each group.
-fn freshest(cluster: &TestCluster, survivors: &[usize]) -> BTreeMap<ItemKey, Bytes> {
+fn freshest_values(cluster: &TestCluster, survivors: &[usize]) -> BTreeMap<ItemKey, Bytes> {
     let mut values = BTreeMap::new();
     for partition in 0..cluster.config.partitions {
         let replicas = survivors.iter().map(|node| &cluster.nodes[*node].store.groups);
@@ -143,14 +146,14 @@ fn freshest(cluster: &TestCluster, survivors: &[usize]) -> BTreeMap<ItemKey, Byt
 /// Isolates two of five nodes under load, loses the other three, and checks data, versions and
 /// availability after recovery.
 fn run_recovery(seed: u64) -> Result<(), String> {
-    let plan = SimulationConfig {
+    let config = SimulationConfig {
         nodes: 5,
         replicas: 5,
         keys: 6,
         fault_interval_ms: 0,
         ..SimulationConfig::WITH_FAULTS
     };
-    let mut cluster = TestCluster::new(plan, seed);
+    let mut cluster = TestCluster::new(config, seed);
     cluster.start_workload();
     cluster.run_until(3_000);
     let lost: Vec<usize> = (0..3).map(|step| (seed as usize + step) % 5).collect();
@@ -169,10 +172,10 @@ fn run_recovery(seed: u64) -> Result<(), String> {
     cluster.run_until(cluster.now_ms + 20_000);
     cluster.blocked_links.clear();
     cluster.run_until(cluster.now_ms + 2_000);
-    let expected = freshest(&cluster, &survivors);
-    let highest = versions(&cluster).into_iter().max().unwrap_or(0);
+    let expected = freshest_values(&cluster, &survivors);
+    let highest_old_version = observed_versions(&cluster).into_iter().max().unwrap_or(0);
     // One survivor crashes, possibly in the middle of the recovery.
-    let lost_ids = Some(lost.iter().copied().map(id).collect());
+    let lost_ids = Some(lost.iter().copied().map(node_id).collect());
     cluster.step(survivors[0], Event::Recover { lost_nodes: lost_ids });
     let victim = survivors[cluster.rng.below(2) as usize];
     let delay_ms = cluster.rng.below(150);
@@ -185,9 +188,9 @@ fn run_recovery(seed: u64) -> Result<(), String> {
     assert!(reset_partitions.len() <= 2, "{reset_partitions:?}");
     cluster.clients.histories.clear();
     cluster.read_all();
-    let lowest = versions(&cluster).into_iter().min().unwrap_or(u64::MAX);
-    if lowest <= highest {
-        return Err(format!("version {lowest} comes after {highest}"));
+    let lowest_new_version = observed_versions(&cluster).into_iter().min().unwrap_or(u64::MAX);
+    if lowest_new_version <= highest_old_version {
+        return Err(format!("version {lowest_new_version} comes after {highest_old_version}"));
     }
     let histories = cluster.clients.histories.iter();
     let observed = histories.filter_map(|(key, history)| match &history[0].response {
@@ -204,7 +207,7 @@ fn run_recovery(seed: u64) -> Result<(), String> {
     cluster.clients.is_stopped = false;
     cluster.start_workload();
     cluster.run_until(cluster.now_ms + 5_000);
-    match versions(&cluster).len() {
+    match observed_versions(&cluster).len() {
         count @ 0..50 => {
             println!("{}", cluster.trace.take().unwrap_or_default().join("\n"));
             Err(format!("only {count} responses have a version afterwards"))
@@ -233,13 +236,13 @@ fn cloned_disks_form_independent_cluster() {
     for all_at_once in [true, false] {
         let mut cluster = three_node_cluster();
         cluster.run_until(cluster.now_ms + 1_000);
-        let before = version(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
-        let old = cluster.nodes[0].store.clone();
+        let initial_version = version(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
+        let old_disk_image = cluster.nodes[0].store.clone();
         assert!(is_success(&call_node(&mut cluster, 1, &put("second"), 1_000)));
         (0..3).for_each(|node| cluster.crash(node));
         // The image of the first disk is older than the others.
-        cluster.nodes[0].store = old;
-        cluster.cluster = 2;
+        cluster.nodes[0].store = old_disk_image;
+        cluster.cluster_id = 2;
         let steps: &[&[usize]] =
             if all_at_once { &[&[0, 1, 2]] } else { &[&[0], &[0, 1], &[0, 1, 2]] };
         for nodes in steps {
@@ -250,16 +253,16 @@ fn cloned_disks_form_independent_cluster() {
             cluster.run_until(cluster.now_ms + 5_000);
             let observed =
                 call_node(&mut cluster, nodes[nodes.len() - 1], &RequestKind::Get, 1_000);
-            assert!(version(&observed) > before);
-            let newest: &[u8] = if all_at_once { b"second" } else { b"first" };
-            assert_eq!(value(observed), Some(Bytes::from_static(newest)));
+            assert!(version(&observed) > initial_version);
+            let expected_value: &[u8] = if all_at_once { b"second" } else { b"first" };
+            assert_eq!(item_value(observed), Some(Bytes::from_static(expected_value)));
         }
         assert!(is_success(&call_node(&mut cluster, 2, &put("third"), 1_000)));
         cluster.run_until(cluster.now_ms + 5_000);
         assert_eq!(cluster.check_placement(), Ok(()));
-        let messages = cluster.message_count;
+        let messages_before = cluster.message_count;
         cluster.run_until(cluster.now_ms + 60_000);
-        assert_eq!(cluster.message_count, messages, "quiescent groups send nothing");
+        assert_eq!(cluster.message_count, messages_before, "quiescent groups send nothing");
     }
 }
 
@@ -268,13 +271,13 @@ fn cloned_disks_form_independent_cluster() {
 fn clones_started_in_succession_have_all_items(seeds: Range<u64>) {
     for seed in seeds {
         let nodes = 3 + 2 * (seed % 2) as usize;
-        let plan = SimulationConfig {
+        let config = SimulationConfig {
             nodes,
             partitions: 5,
             max_read_ms: 30,
             ..SimulationConfig::NO_FAULTS
         };
-        let mut cluster = TestCluster::new(plan, seed);
+        let mut cluster = TestCluster::new(config, seed);
         let mut disk_images = Vec::new();
         for node in 0..nodes {
             write_all(&mut cluster, node);
@@ -284,7 +287,7 @@ fn clones_started_in_succession_have_all_items(seeds: Range<u64>) {
             cluster.start(node);
         }
         (0..nodes).for_each(|node| cluster.crash(node));
-        cluster.cluster = 2;
+        cluster.cluster_id = 2;
         for (node, replica) in disk_images.into_iter().enumerate() {
             cluster.nodes[node].store = replica;
             (cluster.members, cluster.layout) = ((0..=node).collect(), (0..=node).collect());
@@ -297,7 +300,8 @@ fn clones_started_in_succession_have_all_items(seeds: Range<u64>) {
         let groups = cluster.nodes.iter().flat_map(|node| &node.store.groups);
         let full_replicas = groups.filter(|(_, replica)| replica.missing.is_none());
         assert!(full_replicas.map(|(_, replica)| replica.items.len()).eq([1; 15]), "seed {seed}");
-        // A follower may not learn that its last entry is committed until the group's next request.
+        // Write once more: a follower may not learn that its last entry is committed until the
+        // group's next request.
         write_all(&mut cluster, 0);
         cluster.run_until(cluster.now_ms + 5_000);
         assert_eq!(cluster.check_placement(), Ok(()), "seed {seed}");

@@ -1,4 +1,5 @@
-//! Samples of group and bootstrap messages, whose encodings [`crate::tests::pins`] pins.
+//! Sample Raft group and bootstrap messages, whose encodings [`crate::tests::pins`] compares with
+//! those of the released format.
 
 use std::sync::Arc;
 
@@ -141,18 +142,18 @@ fn messages() -> Vec<Message> {
     messages
 }
 
-pub(crate) fn pin(pins: &mut PinnedSamples) {
-    pins.variants("bootstrap-message", &bootstrap_messages());
+pub(crate) fn add_samples(pins: &mut PinnedSamples) {
+    pins.add_variants("bootstrap-message", &bootstrap_messages());
     let acceptor_state = BootstrapRecord {
         last_decision: Some(bootstrap_decision()),
         promised: ballot(3),
         accepted: Some((ballot(2), bootstrap_decision())),
     };
-    pins.value("bootstrap-state", &acceptor_state);
+    pins.add_value("bootstrap-state", &acceptor_state);
     let rows = [FetchedRow::Unavailable, FetchedRow::Absent, FetchedRow::Present(Box::new(item()))];
-    pins.variants("repair-row", &rows);
-    pins.variants("snapshot-message", &snapshot_messages());
-    pins.variants("group-call", &control_messages());
-    pins.variants("forward-reply", &replies());
-    pins.values("group-message", &messages());
+    pins.add_variants("repair-row", &rows);
+    pins.add_variants("snapshot-message", &snapshot_messages());
+    pins.add_variants("group-call", &control_messages());
+    pins.add_variants("forward-reply", &replies());
+    pins.add_values("group-message", &messages());
 }

@@ -8,7 +8,7 @@ use kinfold_causality::planted_bugs::PlantedBug;
 use kinfold_causality::range::KeyRange;
 
 use super::clients::key;
-use super::outages::{call_node, is_success, put, three_node_cluster, value};
+use super::outages::{call_node, is_success, item_value, put, three_node_cluster};
 use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
 use crate::groups::Event;
 use crate::request::{
@@ -66,9 +66,9 @@ fn random_request_id(cluster: &mut TestCluster) -> StrictRequestId {
 
 /// Increments two items alternately while scans read both. Returns the number of scans checked.
 fn run_concurrent_scans(seed: u64) -> Result<usize, String> {
-    let plan =
+    let config =
         SimulationConfig { nodes: 3, partitions: 1, clients: 0, ..SimulationConfig::WITH_FAULTS };
-    let mut cluster = TestCluster::new(plan, seed);
+    let mut cluster = TestCluster::new(config, seed);
     cluster.start_workload();
     cluster.run_until(500);
     // The scans in flight, each with the number of writes completed before it began.
@@ -176,7 +176,7 @@ fn scan_omits_expired_items() {
         cluster.run_until(cluster.now_ms + 1);
     }
     assert_eq!(count(&mut cluster), 0);
-    assert_eq!(value(call_node(&mut cluster, 1, &RequestKind::Get, 1_000)), None);
+    assert_eq!(item_value(call_node(&mut cluster, 1, &RequestKind::Get, 1_000)), None);
 }
 
 /// A change feed consumer, with its cursors and the latest change of each item.
@@ -216,8 +216,8 @@ impl ChangeFeedReader {
                     return false;
                 }
             };
-            let before = self.cursors.insert(partition, batch.cursor);
-            assert!(before <= Some(batch.cursor), "cursors are monotonic");
+            let previous_cursor = self.cursors.insert(partition, batch.cursor);
+            assert!(previous_cursor <= Some(batch.cursor), "cursors are monotonic");
             for change in batch.changes {
                 let latest = self.latest_changes.get(&change.key);
                 assert!(latest.is_none_or(|latest| latest.version < change.version), "{change:?}");
@@ -231,28 +231,28 @@ impl ChangeFeedReader {
 }
 
 /// Consumes the change feed during a workload, and checks that the result matches the final items.
-fn check_change_feed(plan: SimulationConfig, seed: u64) {
-    let mut cluster = TestCluster::new(plan, seed);
+fn check_change_feed(config: SimulationConfig, seed: u64) {
+    let mut cluster = TestCluster::new(config, seed);
     let mut reader = ChangeFeedReader::default();
-    for partition in 0..plan.partitions {
+    for partition in 0..config.partitions {
         while !reader.read(&mut cluster, partition) {}
     }
     cluster.start_workload();
     while cluster.now_ms < 6_000 {
         let until_ms = cluster.now_ms + cluster.rng.below(300);
         cluster.run_until(until_ms);
-        let partition = cluster.rng.below(u64::from(plan.partitions)) as u32;
+        let partition = cluster.rng.below(u64::from(config.partitions)) as u32;
         reader.read(&mut cluster, partition);
     }
     cluster.finish();
-    for partition in 0..plan.partitions {
+    for partition in 0..config.partitions {
         assert!(reader.read(&mut cluster, partition));
     }
     cluster.run_until(cluster.now_ms + 1_000);
-    for number in 0..plan.keys {
-        let partition = Partition(number % plan.partitions);
+    for number in 0..config.keys {
+        let partition = Partition(number % config.partitions);
         let replicas = cluster.nodes.iter().filter_map(|node| node.store.groups.get(&partition));
-        let newest = replicas
+        let freshest_replica = replicas
             .filter(|replica| replica.missing.is_none())
             .max_by_key(|replica| replica.state.applied)
             .expect("a full replica exists");
@@ -261,7 +261,11 @@ fn check_change_feed(plan: SimulationConfig, seed: u64) {
             Some(ItemAfterChange::Item(item)) => Some(&**item),
             Some(ItemAfterChange::Deleted | ItemAfterChange::Expired) | None => None,
         };
-        assert_eq!(from_feed, newest.items.get(&key(number)), "seed {seed}, item {number}");
+        assert_eq!(
+            from_feed,
+            freshest_replica.items.get(&key(number)),
+            "seed {seed}, item {number}"
+        );
     }
 }
 
@@ -271,24 +275,24 @@ fn change_feed_misses_no_change() {
         check_change_feed(SimulationConfig::WITH_FAULTS, seed);
     }
     for seed in 0..10 {
-        let plan = SimulationConfig {
+        let config = SimulationConfig {
             nodes: 5,
             changes_membership: true,
             ..SimulationConfig::WITH_FAULTS
         };
-        check_change_feed(plan, seed);
+        check_change_feed(config, seed);
     }
 }
 
 #[test]
 fn restored_item_keeps_its_version_or_gets_a_newer_one() {
     let mut cluster = three_node_cluster();
-    let created = call_node(&mut cluster, 1, &put("old"), 1_000);
+    let put_response = call_node(&mut cluster, 1, &put("old"), 1_000);
     let version = |response: &Response| match response {
         Response::Written { outcome: WriteOutcome::Done { version }, .. } => *version,
         other => panic!("{other:?}"),
     };
-    let first = version(&created);
+    let first = version(&put_response);
     let Response::Item(Some(mut item)) = call_node(&mut cluster, 1, &RequestKind::Get, 1_000)
     else {
         panic!("the item exists");
@@ -300,16 +304,17 @@ fn restored_item_keeps_its_version_or_gets_a_newer_one() {
         item: Box::new(item.clone()),
         keeps_version,
     };
-    let restored = call_node(&mut cluster, 2, &restore(&item, true), 1_000);
-    assert_eq!(version(&restored), first);
+    let restore_response = call_node(&mut cluster, 2, &restore(&item, true), 1_000);
+    assert_eq!(version(&restore_response), first);
     let current = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
     assert_eq!(current, Response::Item(Some(item.clone())));
-    let raised = version(&call_node(&mut cluster, 2, &restore(&item, false), 1_000));
-    assert!(raised > first);
-    // Restore a version from another group, which this group has not reached yet.
-    item.version = Version(raised.0 + 9);
-    let ahead = call_node(&mut cluster, 0, &restore(&item, true), 1_000);
-    assert_eq!(version(&ahead), item.version);
+    let raised_version = version(&call_node(&mut cluster, 2, &restore(&item, false), 1_000));
+    assert!(raised_version > first);
+    // Restore an item with a version above this group's latest, as if it came from another Raft
+    // group.
+    item.version = Version(raised_version.0 + 9);
+    let restore_ahead_response = call_node(&mut cluster, 0, &restore(&item, true), 1_000);
+    assert_eq!(version(&restore_ahead_response), item.version);
     let next = version(&call_node(&mut cluster, 0, &put("next"), 1_000));
     assert!(next > item.version);
     // The raised version offset must survive leader changes and restarts.
@@ -317,8 +322,8 @@ fn restored_item_keeps_its_version_or_gets_a_newer_one() {
     for node in 0..3 {
         cluster.crash(node);
         cluster.start(node);
-        let later = version(&call_node(&mut cluster, 1, &put("later"), 5_000));
-        assert!(later > next, "{later:?} after {next:?}");
+        let later_version = version(&call_node(&mut cluster, 1, &put("later"), 5_000));
+        assert!(later_version > next, "{later_version:?} after {next:?}");
     }
     item.version = Version(u64::MAX / 2);
     let rejected = call_node(&mut cluster, 0, &restore(&item, true), 1_000);

@@ -3,12 +3,12 @@
 use kinfold_causality::id::{NodeId, Partition};
 
 use super::outages::{call_node, is_success, put, three_node_cluster};
-use super::test_cluster::{SimulationConfig, TestCluster, id};
+use super::test_cluster::{SimulationConfig, TestCluster, node_id};
 use crate::groups::{Event, UnderReplicated};
 use crate::request::{Rejection, Response};
 
 /// Runs a status check on a node, and returns the under-replicated partitions.
-pub fn check_id(cluster: &mut TestCluster, node: usize) -> Vec<UnderReplicated> {
+pub fn run_status_check(cluster: &mut TestCluster, node: usize) -> Vec<UnderReplicated> {
     cluster.step(node, Event::CheckStatus);
     let groups = |cluster: &TestCluster| {
         let groups = cluster.nodes[node].groups.as_ref().expect("the node is running");
@@ -30,7 +30,7 @@ fn leaderless_count(cluster: &TestCluster, node: usize) -> usize {
 }
 
 fn under_replicated(is_available: bool, down: &[usize], incomplete: &[usize]) -> UnderReplicated {
-    let nodes = |nodes: &[usize]| -> Vec<NodeId> { nodes.iter().copied().map(id).collect() };
+    let nodes = |nodes: &[usize]| -> Vec<NodeId> { nodes.iter().copied().map(node_id).collect() };
     UnderReplicated {
         partition: Partition(0),
         is_available,
@@ -43,23 +43,23 @@ fn under_replicated(is_available: bool, down: &[usize], incomplete: &[usize]) ->
 fn status_reports_down_nodes() {
     let mut cluster = three_node_cluster();
     cluster.run_until(cluster.now_ms + 10_000);
-    let messages = cluster.message_count;
-    assert_eq!(check_id(&mut cluster, 1), []);
-    assert_eq!(cluster.message_count, messages + 4, "one request and one response per peer");
+    let messages_before = cluster.message_count;
+    assert_eq!(run_status_check(&mut cluster, 1), []);
+    assert_eq!(cluster.message_count, messages_before + 4, "one request and one response per peer");
     cluster.crash(0);
     // Check both before and after the failure detector notices the crash.
     for wait_ms in [0, 1_000] {
         cluster.run_until(cluster.now_ms + wait_ms);
-        assert_eq!(check_id(&mut cluster, 1), [under_replicated(true, &[0], &[])]);
+        assert_eq!(run_status_check(&mut cluster, 1), [under_replicated(true, &[0], &[])]);
         assert_eq!(leaderless_count(&cluster, 1), 0);
     }
     cluster.crash(2);
     cluster.run_until(cluster.now_ms + 1_000);
-    assert_eq!(check_id(&mut cluster, 1), [under_replicated(false, &[0, 2], &[])]);
+    assert_eq!(run_status_check(&mut cluster, 1), [under_replicated(false, &[0, 2], &[])]);
     assert_eq!(leaderless_count(&cluster, 1), 1);
     cluster.start(0);
     cluster.run_until(cluster.now_ms + 1_000);
-    assert_eq!(check_id(&mut cluster, 0), [under_replicated(true, &[2], &[])]);
+    assert_eq!(run_status_check(&mut cluster, 0), [under_replicated(true, &[2], &[])]);
     assert_eq!(leaderless_count(&cluster, 0), 0);
     assert_eq!(leaderless_count(&cluster, 1), 0);
 }
@@ -73,8 +73,8 @@ fn wiped_disk_does_not_count_as_replica() {
         cluster.start(node);
     }
     cluster.run_until(cluster.now_ms + 3_000);
-    assert_eq!(check_id(&mut cluster, 1), [under_replicated(false, &[], &[0, 2])]);
-    assert_eq!(check_id(&mut cluster, 0), [under_replicated(false, &[], &[0, 2])]);
+    assert_eq!(run_status_check(&mut cluster, 1), [under_replicated(false, &[], &[0, 2])]);
+    assert_eq!(run_status_check(&mut cluster, 0), [under_replicated(false, &[], &[0, 2])]);
     assert_eq!(leaderless_count(&cluster, 1), 1);
 }
 
@@ -87,7 +87,7 @@ fn rebuilt_replica_counts_only_once_it_is_a_voter() {
         cluster.nodes[2].store = super::store::SimulatedStore::new(77);
         cluster.start(2);
         let until_ms = cluster.now_ms + 20_000;
-        while !check_id(&mut cluster, 1).is_empty() {
+        while !run_status_check(&mut cluster, 1).is_empty() {
             cluster.run_until(cluster.now_ms + 1);
             assert!(cluster.now_ms < until_ms, "{:?}", {
                 let groups = cluster.nodes.iter().filter_map(|node| node.groups.as_ref());
@@ -107,19 +107,20 @@ fn rebuilt_replica_counts_only_once_it_is_a_voter() {
 
 #[test]
 fn status_includes_partitions_that_the_node_does_not_hold() {
-    let plan = SimulationConfig { nodes: 5, partitions: 5, ..SimulationConfig::NO_FAULTS };
-    let mut cluster = TestCluster::new(plan, 1);
+    let config = SimulationConfig { nodes: 5, partitions: 5, ..SimulationConfig::NO_FAULTS };
+    let mut cluster = TestCluster::new(config, 1);
     cluster.run_until(3_000);
     for node in [0, 1] {
         cluster.crash(node);
     }
     cluster.run_until(cluster.now_ms + 1_000);
     for node in 2..5 {
-        let status = check_id(&mut cluster, node);
-        let unavailable = status.iter().filter(|report| !report.is_available);
-        let unavailable: Vec<u32> = unavailable.map(|report| report.partition.0).collect();
+        let status = run_status_check(&mut cluster, node);
+        let unavailable_partitions = status.iter().filter(|report| !report.is_available);
+        let unavailable_partitions: Vec<u32> =
+            unavailable_partitions.map(|report| report.partition.0).collect();
         // Partition n is placed on nodes n, n + 1 and n + 2, modulo 5.
-        assert_eq!(unavailable, [0, 4], "{status:?}");
+        assert_eq!(unavailable_partitions, [0, 4], "{status:?}");
         assert_eq!(status.len(), 4, "{status:?}");
     }
 }

@@ -37,7 +37,7 @@ pub struct SimulatedStore {
     bootstrap_record: Option<Bytes>,
     pub groups: BTreeMap<Partition, StoredReplica>,
     /// The submitted writes that are not durable yet, with their job ids.
-    unsynced: Vec<(u64, StrictStoreRequest)>,
+    unsynced_writes: Vec<(u64, StrictStoreRequest)>,
     /// The sequence number of each group's last successful commit.
     last_commits: BTreeMap<Partition, u64>,
     /// True if every commit fails, as on a full disk.
@@ -54,7 +54,7 @@ impl SimulatedStore {
 
     /// Returns the same durable data under a new store id, as after restoring a disk image.
     pub fn with_store_id(self, store_id: u64) -> Self {
-        SimulatedStore { store_id, unsynced: Vec::new(), is_full: false, ..self }
+        SimulatedStore { store_id, unsynced_writes: Vec::new(), is_full: false, ..self }
     }
 
     /// Returns the state that a node loads at startup.
@@ -74,18 +74,18 @@ impl SimulatedStore {
     pub fn submit(&mut self, job: u64, request: StrictStoreRequest) -> bool {
         let is_urgent =
             !matches!(&request, StrictStoreRequest::Commit(commit) if commit.can_defer_sync);
-        self.unsynced.push((job, request));
+        self.unsynced_writes.push((job, request));
         is_urgent
     }
 
     /// Makes the oldest `count` queued writes durable, and returns their replies.
     pub fn sync(&mut self, count: usize) -> Vec<(u64, StorageResult)> {
-        let mut count = count.min(self.unsynced.len());
+        let mut count = count.min(self.unsynced_writes.len());
         if let Some(remaining) = &mut self.stalls_after {
             count = count.min(*remaining);
             *remaining -= count;
         }
-        let changes: Vec<_> = self.unsynced.drain(..count).collect();
+        let changes: Vec<_> = self.unsynced_writes.drain(..count).collect();
         let replies = changes.into_iter().map(|(job, request)| {
             if matches!(request, StrictStoreRequest::LoadNode) {
                 return (job, Ok(StrictStoreReply::StoredNode(Box::new(self.stored_node()))));
@@ -100,11 +100,12 @@ impl SimulatedStore {
         replies.collect()
     }
 
-    /// Simulates a crash, which a random prefix of the queued writes survives.
+    /// Simulates a crash: a random prefix of the queued writes becomes durable, and the rest is
+    /// lost.
     pub fn crash(&mut self, rng: &mut Rng) {
-        let written = rng.below(self.unsynced.len() as u64 + 1) as usize;
-        self.sync(written);
-        self.unsynced.clear();
+        let surviving_count = rng.below(self.unsynced_writes.len() as u64 + 1) as usize;
+        self.sync(surviving_count);
+        self.unsynced_writes.clear();
         self.last_commits.clear();
     }
 
@@ -124,16 +125,17 @@ impl SimulatedStore {
             StrictStoreRequest::Commit(commit) => {
                 let replica = self.groups.get_mut(&commit.group);
                 let replica = replica.ok_or("there is no such group")?;
-                let (sequence, last) = (commit.sequence, self.last_commits.entry(commit.group));
-                let last = last.or_default();
-                if commit.depends_on_previous && sequence != *last + 1 {
+                let (sequence, last_sequence) =
+                    (commit.sequence, self.last_commits.entry(commit.group));
+                let last_sequence = last_sequence.or_default();
+                if commit.depends_on_previous && sequence != *last_sequence + 1 {
                     return Err("the commit before this one failed".into());
                 }
                 // Validate first, because a commit must be atomic.
-                replica.check(&commit)?;
+                replica.validate_commit(&commit)?;
                 replica.commit(commit);
                 if sequence != 0 {
-                    *last = sequence;
+                    *last_sequence = sequence;
                 }
                 Ok(())
             }
@@ -177,7 +179,7 @@ impl SimulatedStore {
             }
             StrictStoreRequest::ReadSnapshotPage { group, from, .. } => {
                 let replica = self.groups.get(group).ok_or_else(unknown_group)?;
-                let page = replica.page(from, self.store_id);
+                let page = replica.read_snapshot_page(from, self.store_id);
                 if page.items.iter().any(|(key, _)| replica.corrupt_keys.contains(key)) {
                     return Ok(StrictStoreReply::Unreadable("a row of a page".into()));
                 }
@@ -226,15 +228,15 @@ impl StoredReplica {
     /// Returns the term and index of the last log entry, and the item values after applying the
     /// whole log.
     pub fn replay_log(&self) -> ((Term, Index), BTreeMap<ItemKey, Bytes>) {
-        let mut after = self.clone();
-        let log = std::mem::take(&mut after.log);
-        let mut last = (self.state.applied.1, self.state.applied.0);
+        let mut replayed_replica = self.clone();
+        let log = std::mem::take(&mut replayed_replica.log);
+        let mut last_position = (self.state.applied.1, self.state.applied.0);
         for (index, entry) in log.range(self.state.applied.0 + 1..) {
-            last = (entry.term, *index);
-            after.apply(entry);
+            last_position = (entry.term, *index);
+            replayed_replica.apply(entry);
         }
-        let items = after.items.into_iter();
-        (last, items.map(|(key, item)| (key, item.value)).collect())
+        let items = replayed_replica.items.into_iter();
+        (last_position, items.map(|(key, item)| (key, item.value)).collect())
     }
 
     fn stored_group(&self, group: Partition) -> StoredGroup {
@@ -257,7 +259,7 @@ impl StoredReplica {
 
     /// Reads a snapshot page of one item or a batch of deduplication records. The order of the
     /// records depends on the store id.
-    fn page(&self, from: &SnapshotCursor, store_id: u64) -> SnapshotPage {
+    fn read_snapshot_page(&self, from: &SnapshotCursor, store_id: u64) -> SnapshotPage {
         let mut page = SnapshotPage {
             state: self.state.clone(),
             items: Vec::new(),
@@ -282,11 +284,12 @@ impl StoredReplica {
                     u128::from_be_bytes(request_id.0)
                         ^ (u128::from(store_id) << 64 | u128::from(store_id))
                 };
-                let remaining = self.dedup_records.values();
-                let mut remaining: Vec<&DedupRecord> =
-                    remaining.filter(|element| sort_key(&element.request_id) > *after).collect();
-                remaining.sort_by_key(|element| sort_key(&element.request_id));
-                page.dedup_records.extend(remaining.into_iter().take(100).cloned());
+                let remaining_records = self.dedup_records.values();
+                let mut remaining_records: Vec<&DedupRecord> = remaining_records
+                    .filter(|record| sort_key(&record.request_id) > *after)
+                    .collect();
+                remaining_records.sort_by_key(|record| sort_key(&record.request_id));
+                page.dedup_records.extend(remaining_records.into_iter().take(100).cloned());
                 page.change_records = self.change_records.to_vec();
                 let last = page.dedup_records.last();
                 page.next = last
@@ -318,24 +321,26 @@ impl StoredReplica {
         self.missing = update.missing;
     }
 
-    /// Rejects a commit that does not fit the log. Commits are atomic, so this runs before any change.
-    fn check(&self, commit: &Commit) -> Result<(), String> {
-        let mut applied = self.state.applied.0;
-        let mut last = self.log.keys().next_back().copied().unwrap_or(applied);
+    /// Rejects a commit that would leave a gap in the log or in the applied entries, or lower the
+    /// applied index. Runs before any change, because commits are atomic.
+    fn validate_commit(&self, commit: &Commit) -> Result<(), String> {
+        let mut applied_index = self.state.applied.0;
+        let mut last_index = self.log.keys().next_back().copied().unwrap_or(applied_index);
         if let Some((state, keeps_log_tail)) =
-            commit.snapshot_update.as_ref().and_then(|element| element.state.as_ref())
+            commit.snapshot_update.as_ref().and_then(|update| update.state.as_ref())
         {
-            if state.applied.0 < applied {
+            if state.applied.0 < applied_index {
                 return Err("the applied index would decrease".into());
             }
-            applied = state.applied.0;
-            last = if *keeps_log_tail { last.max(applied) } else { applied };
+            applied_index = state.applied.0;
+            last_index =
+                if *keeps_log_tail { last_index.max(applied_index) } else { applied_index };
         }
-        if commit.append.first().is_some_and(|first| first.index > last + 1) {
+        if commit.append.first().is_some_and(|first| first.index > last_index + 1) {
             return Err("the log would have a gap".into());
         }
-        let new = commit.apply.iter().filter(|entry| entry.index > applied);
-        if new.zip(applied + 1..).any(|(entry, next)| entry.index != next) {
+        let new_entries = commit.apply.iter().filter(|entry| entry.index > applied_index);
+        if new_entries.zip(applied_index + 1..).any(|(entry, next)| entry.index != next) {
             return Err("an entry was left out".into());
         }
         Ok(())
@@ -367,14 +372,14 @@ impl StoredReplica {
     }
 
     fn apply(&mut self, entry: &Entry) {
-        let applied = self.state.apply(entry, self.missing.as_ref());
+        let effect = self.state.apply(entry, self.missing.as_ref());
         let mut rows = GroupRows {
             items: &mut self.items,
             dedup_records: &mut self.dedup_records,
             corrupt_keys: &mut self.corrupt_keys,
             change_records: &mut self.change_records,
         };
-        rows.store(applied, &self.state.tracked_tables);
+        rows.store(effect, &self.state.tracked_tables);
     }
 }
 

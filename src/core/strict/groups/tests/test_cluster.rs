@@ -90,12 +90,12 @@ impl SimulationConfig {
 }
 
 /// Simulates a counter module that adds the operand to the state and rejects a negative result.
-fn apply_counter_operation(run: &OperationCall) -> OperationResult {
+fn apply_counter_operation(call: &OperationCall) -> OperationResult {
     let parse_number = |bytes: &Bytes| -> i64 {
         let text = std::str::from_utf8(bytes).expect("value is UTF-8");
         text.parse().expect("value is an integer")
     };
-    let sum = run.state.as_ref().map_or(0, parse_number) + parse_number(&run.operation);
+    let sum = call.state.as_ref().map_or(0, parse_number) + parse_number(&call.operation);
     if sum < 0 {
         OperationResult::Rejected { reason: "that would be below zero".into(), is_invalid: false }
     } else {
@@ -107,7 +107,7 @@ fn apply_counter_operation(run: &OperationCall) -> OperationResult {
     }
 }
 
-pub fn id(node: usize) -> NodeId {
+pub fn node_id(node: usize) -> NodeId {
     NodeId(node as u64 + 1)
 }
 
@@ -167,14 +167,14 @@ pub struct TestCluster {
     pub layout: Vec<usize>,
     /// All cluster members, including those without partitions.
     pub members: Vec<usize>,
-    pub cluster: u64,
+    pub cluster_id: u64,
     /// Directed links `(from, to)` that drop all messages.
     pub blocked_links: BTreeSet<(usize, usize)>,
     pub clients: Clients,
     /// Responses to requests that the test sent directly, not through a simulated client.
     pub responses: BTreeMap<u64, Response>,
     pub message_count: u64,
-    pub faults: Vec<String>,
+    pub logged_faults: Vec<String>,
     /// Whether the test made replicas diverge on purpose. Otherwise a divergence report fails the
     /// test.
     pub allows_divergence: bool,
@@ -207,11 +207,11 @@ impl TestCluster {
             nodes,
             layout: (0..config.nodes).collect(),
             members: (0..config.nodes).collect(),
-            cluster: 1,
+            cluster_id: 1,
             blocked_links: BTreeSet::new(),
             responses: BTreeMap::new(),
             message_count: 0,
-            faults: Vec::new(),
+            logged_faults: Vec::new(),
             allows_divergence: false,
             mutator: None,
             trace: std::env::var_os("KINFOLD_TRACE").map(|_| Vec::new()),
@@ -258,7 +258,8 @@ impl TestCluster {
         let now = self.now(node);
         let mut rng = Rng(self.rng.next_u64());
         let stored = self.nodes[node].store.stored_node();
-        let mut groups = RaftGroups::new(id(node), stored, now, Box::new(move || rng.next_u64()));
+        let mut groups =
+            RaftGroups::new(node_id(node), stored, now, Box::new(move || rng.next_u64()));
         groups.audit.interval_ms = 100;
         self.nodes[node].groups = Some(groups);
         self.nodes[node].incarnation += 1;
@@ -274,7 +275,7 @@ impl TestCluster {
         let count = self.layout.len();
         let node_for_replica = |replica: usize| self.layout[(partition as usize + replica) % count];
         let replicas = 0..self.config.replicas.min(count);
-        replicas.map(|replica| id(node_for_replica(replica))).collect()
+        replicas.map(|replica| node_id(node_for_replica(replica))).collect()
     }
 
     /// Sends the current layout to a node.
@@ -284,8 +285,8 @@ impl TestCluster {
             primaries: partitions
                 .map(|partition| (Partition(partition), self.primaries(partition)))
                 .collect(),
-            nodes: self.members.iter().copied().map(id).collect(),
-            cluster: self.cluster,
+            nodes: self.members.iter().copied().map(node_id).collect(),
+            cluster: self.cluster_id,
             is_first_seed: node == 0,
         };
         self.step(node, layout_event);
@@ -326,10 +327,10 @@ impl TestCluster {
     pub fn execute_effects(&mut self, node: usize, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                // A mutated message can name a node that does not exist.
+                // Drop messages to nodes that do not exist, which a mutated message can name.
                 Effect::Send { to, .. }
                     if self.mutator.is_some()
-                        && !(0..self.config.nodes).any(|index| id(index) == to) => {}
+                        && !(0..self.config.nodes).any(|index| node_id(index) == to) => {}
                 Effect::Send { to, message } => self.send(node, to.0 as usize - 1, &message),
                 Effect::Store { job, client_request_id } => {
                     self.submit_store_request(node, job, client_request_id)
@@ -350,7 +351,7 @@ impl TestCluster {
                     self.log_trace(|| format!("node {node} reports: {text}"));
                     assert!(self.allows_divergence || !text.contains("items differ"), "{text}");
                     assert!(self.mutator.is_some() || !text.contains("does not match"), "{text}");
-                    self.faults.push(text);
+                    self.logged_faults.push(text);
                 }
             }
         }
@@ -365,12 +366,13 @@ impl TestCluster {
         self.message_count += 1;
         if self.message_count > 10_000 + 5 * self.now_ms {
             if self.mutator.is_some() {
-                // Nodes that received mutated messages may never converge.
+                // Drop the message instead of failing the test: nodes that received mutated
+                // messages may never converge.
                 return;
             }
             let trace = self.trace.take().unwrap_or_default();
-            let last = &trace[trace.len().saturating_sub(50)..];
-            panic!("message storm:\n{}", last.join("\n"));
+            let trace_tail = &trace[trace.len().saturating_sub(50)..];
+            panic!("message storm:\n{}", trace_tail.join("\n"));
         }
         let bytes = postcard::to_stdvec(message).expect("message serializes");
         // A leader sends up to 256 KiB of entries at a time.
@@ -465,11 +467,11 @@ impl TestCluster {
                     message = mutator.mutate(message);
                 }
                 message.reduce_timeouts(self.now_ms - sent_ms);
-                let from = id(from);
+                let from = node_id(from);
                 self.step(node, Event::Peer { from, message });
             }
             NodeEvent::MessageUndelivered { to, bytes } => {
-                let (to, message) = (id(to), decode(&bytes));
+                let (to, message) = (node_id(to), decode(&bytes));
                 self.step(node, Event::Undelivered { to, message });
             }
             NodeEvent::StoreReadDone { job, request, result } => {
@@ -501,9 +503,9 @@ impl TestCluster {
             let is_reachable = is_reachable && self.nodes[other].paused_until_ms <= self.now_ms;
             let suspected_peers = &mut self.nodes[node].suspected_peers;
             if is_reachable && suspected_peers.remove(&other) {
-                self.step(node, Event::NodeUp { node: id(other) });
+                self.step(node, Event::NodeUp { node: node_id(other) });
             } else if !is_reachable && suspected_peers.insert(other) {
-                self.step(node, Event::NodeDown { node: id(other) });
+                self.step(node, Event::NodeDown { node: node_id(other) });
             }
         }
         let delay_ms = self.rng.between(100, 300);

@@ -84,8 +84,8 @@ struct Bank {
     cluster: TestCluster,
     clients: Vec<Option<PendingRequest>>,
     transfer_count: u64,
-    committed: BTreeSet<u64>,
-    rejected: BTreeSet<u64>,
+    committed_transfers: BTreeSet<u64>,
+    rejected_transfers: BTreeSet<u64>,
     snapshot_reads: u64,
 }
 
@@ -95,8 +95,8 @@ impl Bank {
             cluster: TestCluster::new(config, seed),
             clients: vec![None; 5],
             transfer_count: 0,
-            committed: BTreeSet::new(),
-            rejected: BTreeSet::new(),
+            committed_transfers: BTreeSet::new(),
+            rejected_transfers: BTreeSet::new(),
             snapshot_reads: 0,
         };
         loop {
@@ -210,7 +210,7 @@ impl Bank {
         let partitions = self.cluster.config.partitions;
         let choice = self.cluster.rng.below(10);
         if choice == 0 && partitions == 1 {
-            let list = RequestKind::Scan(RangeScan {
+            let scan = RequestKind::Scan(RangeScan {
                 range: KeyRange::for_table(TABLE),
                 reverse: false,
                 limit: 100,
@@ -220,7 +220,7 @@ impl Bank {
             });
             return self.new_request(
                 BankOperation::ReadAccounts(Vec::new()),
-                list,
+                scan,
                 Partition(0),
                 account_key(0),
             );
@@ -252,14 +252,14 @@ impl Bank {
                 if let BankOperation::Transfer { number } = &pending.operation {
                     let is_definite_failure =
                         rejection == Rejection::TransactionConflict && pending.attempts == 1;
-                    is_definite_failure.then(|| self.rejected.insert(*number));
+                    is_definite_failure.then(|| self.rejected_transfers.insert(*number));
                 }
                 return Ok(None);
             }
             (BankOperation::Transfer { number }, Response::Transaction { is_committed, .. }) => {
                 match is_committed {
-                    true => self.committed.insert(*number),
-                    false if pending.attempts == 1 => self.rejected.insert(*number),
+                    true => self.committed_transfers.insert(*number),
+                    false if pending.attempts == 1 => self.rejected_transfers.insert(*number),
                     false => false,
                 };
                 return Ok(None);
@@ -366,11 +366,11 @@ impl Bank {
         for partition in 0..self.cluster.config.partitions {
             let replicas = self.cluster.nodes.iter();
             let replicas = replicas.filter_map(|node| node.store.groups.get(&Partition(partition)));
-            let newest = replicas
+            let freshest_replica = replicas
                 .filter(|replica| replica.missing.is_none())
                 .max_by_key(|replica| replica.state.applied)
                 .ok_or("no replica has the full state")?;
-            for (key, item) in &newest.items {
+            for (key, item) in &freshest_replica.items {
                 let (_, partition_key, _) = key.parts();
                 if item.content_type.starts_with('\u{1}') {
                     return Err(format!("unresolved write intent: {key:?}"));
@@ -387,11 +387,13 @@ impl Bank {
             return Err(format!("the final total balance is {sum}"));
         }
         let is_journaled = |number: &&u64| journal.contains_key(&format!("move {number}"));
-        if let Some(lost) = self.committed.iter().find(|number| !is_journaled(number)) {
-            return Err(format!("transfer {lost} was acknowledged but lost"));
+        if let Some(lost_transfer) =
+            self.committed_transfers.iter().find(|number| !is_journaled(number))
+        {
+            return Err(format!("transfer {lost_transfer} was acknowledged but lost"));
         }
-        if let Some(committed) = self.rejected.iter().find(is_journaled) {
-            return Err(format!("transfer {committed} was rejected but applied"));
+        if let Some(applied_transfer) = self.rejected_transfers.iter().find(is_journaled) {
+            return Err(format!("transfer {applied_transfer} was rejected but applied"));
         }
         let current_account =
             |number| (account_key(number), journal[&format!("account {number}")].clone());
@@ -436,16 +438,18 @@ impl Bank {
         let groups = (0..self.cluster.config.partitions).map(Partition);
         let records: Vec<_> = groups.flat_map(|group| self.read_history(group)).collect();
         // Each transfer writes three records, and the initial deposit writes one per account.
-        if records.len() < 3 * self.committed.len() + ACCOUNT_COUNT as usize {
+        if records.len() < 3 * self.committed_transfers.len() + ACCOUNT_COUNT as usize {
             return Err(format!("the history has only {} records", records.len()));
         }
         for at_us in records.iter().map(|(at_us, _)| *at_us).collect::<BTreeSet<_>>() {
-            let restored = items_as_of(accounts, &records, at_us);
-            let sum: i64 = restored.values().map(balance).sum();
-            // With clock skew a transfer can predate the initial deposit. Both are then undone,
-            // leaving no accounts.
-            if sum != INITIAL_BALANCE * i64::from(ACCOUNT_COUNT) && !restored.is_empty() {
-                return Err(format!("as of {at_us} the accounts add up to {sum}: {restored:?}"));
+            let restored_accounts = items_as_of(accounts, &records, at_us);
+            let sum: i64 = restored_accounts.values().map(balance).sum();
+            // Accept an empty result: with clock skew a transfer can predate the initial deposit,
+            // and undoing both leaves no accounts.
+            if sum != INITIAL_BALANCE * i64::from(ACCOUNT_COUNT) && !restored_accounts.is_empty() {
+                return Err(format!(
+                    "as of {at_us} the accounts add up to {sum}: {restored_accounts:?}"
+                ));
             }
         }
         Ok(())
@@ -463,13 +467,14 @@ fn run_seed(config: SimulationConfig, seed: u64) -> Result<(usize, u64), String>
         println!("{}", trace.join("\n"));
     }
     result.map_err(|reason| format!("seed {seed}: {reason}"))?;
-    Ok((bank.committed.len(), bank.snapshot_reads))
+    Ok((bank.committed_transfers.len(), bank.snapshot_reads))
 }
 
 fn config_for_seed(seed: u64) -> SimulationConfig {
     SimulationConfig {
         partitions: 1 + (seed % 3) as u32,
-        // Write intents must survive when a Raft group moves to other nodes.
+        // Change the membership in every fourth run: write intents must survive when a Raft group
+        // moves to other nodes.
         nodes: if seed % 4 == 3 { 5 } else { 4 },
         changes_membership: seed % 4 == 3,
         ..BASE_CONFIG

@@ -8,8 +8,8 @@ use kinfold_causality::id::Partition;
 use super::clients::key;
 use super::outages::{call_node, is_leader, is_success, put};
 use super::run_simulation;
-use super::status::check_id;
-use super::test_cluster::{SimulationConfig, TestCluster, id};
+use super::status::run_status_check;
+use super::test_cluster::{SimulationConfig, TestCluster, node_id};
 use crate::entry::{Member, Membership, Term};
 use crate::groups::Event;
 use crate::groups::messages::SnapshotMessage;
@@ -17,7 +17,7 @@ use crate::request::{Request, RequestAttempt, Response, StrictRequestId};
 use crate::storage::MissingState;
 use crate::tests::seeded_tests;
 
-const FIVE_NODE_PLAN: SimulationConfig =
+const FIVE_NODE_CONFIG: SimulationConfig =
     SimulationConfig { nodes: 5, partitions: 5, ..SimulationConfig::NO_FAULTS };
 
 /// Writes to every partition through `node`, and asserts that all writes succeed.
@@ -85,7 +85,7 @@ fn members(cluster: &TestCluster) -> Membership {
 
 #[test]
 fn writes_continue_without_two_of_five_nodes() {
-    let mut cluster = TestCluster::new(FIVE_NODE_PLAN, 1);
+    let mut cluster = TestCluster::new(FIVE_NODE_CONFIG, 1);
     write_all(&mut cluster, 0);
     cluster.crash(2);
     cluster.run_until(cluster.now_ms + 9_000);
@@ -95,9 +95,11 @@ fn writes_continue_without_two_of_five_nodes() {
     };
     assert_eq!(witness_counts(&cluster), [1, 1, 1, 0, 0]);
     let witness = witnesses(&cluster, 0)[0].node.0 as usize - 1;
-    let status = check_id(&mut cluster, 4);
+    let status = run_status_check(&mut cluster, 4);
     assert!(
-        status.iter().all(|partition| partition.is_available && partition.down_nodes == [id(2)]),
+        status
+            .iter()
+            .all(|partition| partition.is_available && partition.down_nodes == [node_id(2)]),
         "{status:?}"
     );
     assert!(status.iter().all(|partition| partition.incomplete_nodes.is_empty()), "{status:?}");
@@ -110,14 +112,14 @@ fn writes_continue_without_two_of_five_nodes() {
     );
 
     cluster.run_until(cluster.now_ms + 10_000);
-    let messages = cluster.message_count;
+    let messages_before = cluster.message_count;
     cluster.run_until(cluster.now_ms + 60_000);
-    assert_eq!(cluster.message_count, messages, "quiescent groups send nothing");
+    assert_eq!(cluster.message_count, messages_before, "quiescent groups send nothing");
 
     let second_victim = (0..2).find(|node| is_leader(&cluster, *node)).unwrap_or(0);
     cluster.crash(second_victim);
     write_all(&mut cluster, 4);
-    let later_status = check_id(&mut cluster, 4);
+    let later_status = run_status_check(&mut cluster, 4);
     assert!(later_status.iter().all(|partition| partition.is_available), "{later_status:?}");
 
     cluster.start(2);
@@ -125,19 +127,19 @@ fn writes_continue_without_two_of_five_nodes() {
     cluster.run_until(cluster.now_ms + 20_000);
     assert_eq!(witness_counts(&cluster), [0; 5]);
     assert_eq!(cluster.check_placement(), Ok(()));
-    assert_eq!(check_id(&mut cluster, 4), []);
+    assert_eq!(run_status_check(&mut cluster, 4), []);
     write_all(&mut cluster, 4);
     cluster.run_until(cluster.now_ms + 10_000);
-    let messages = cluster.message_count;
+    let messages_before = cluster.message_count;
     cluster.run_until(cluster.now_ms + 60_000);
-    assert_eq!(cluster.message_count, messages, "quiescent groups send nothing");
+    assert_eq!(cluster.message_count, messages_before, "quiescent groups send nothing");
 }
 
 /// The witness crashes before it has applied any membership, so its store looks as if it had left
 /// the group.
 #[test]
 fn witness_that_crashed_during_promotion_still_votes() {
-    let mut cluster = TestCluster::new(FIVE_NODE_PLAN, 1);
+    let mut cluster = TestCluster::new(FIVE_NODE_CONFIG, 1);
     // Node 2 has no entries, so the whole log is retained and the witness needs no snapshot.
     wait_until(&mut cluster, |cluster| !cluster.nodes[2].store.groups.is_empty());
     cluster.crash(2);
@@ -156,12 +158,12 @@ fn witness_that_crashed_during_promotion_still_votes() {
     assert!(is_success(&call_node(&mut cluster, 1, &put("more"), 10_000)));
 }
 
-/// The promotion arrives while the witness awaits a state-only page, which it must not mistake for
-/// a full snapshot.
+/// A witness (log-only voter) is promoted while waiting for a snapshot page without items, and must
+/// not mistake that page for a full snapshot.
 #[test]
 fn promoted_witness_is_not_complete_without_items() {
     for after_ms in 0..150 {
-        let mut cluster = TestCluster::new(FIVE_NODE_PLAN, 1);
+        let mut cluster = TestCluster::new(FIVE_NODE_CONFIG, 1);
         write_all(&mut cluster, 0);
         cluster.crash(2);
         wait_until(&mut cluster, |cluster| !members(cluster).witnesses.is_empty());
@@ -174,7 +176,7 @@ fn promoted_witness_is_not_complete_without_items() {
         let message = SnapshotMessage::NeedsSnapshot { applied: (99, 1), is_witness: false };
         let groups = cluster.nodes[witness].groups.as_mut().expect("the node is running");
         groups.with_group(Partition(0), |group, ctx| {
-            group.on_snapshot_message(ctx, id(0), message);
+            group.on_snapshot_message(ctx, node_id(0), message);
         });
         let effects = std::mem::take(&mut groups.ctx.effects);
         cluster.execute_effects(witness, effects);
@@ -185,8 +187,8 @@ fn promoted_witness_is_not_complete_without_items() {
     }
 }
 
-/// A delayed removal notice can make a node discard the entry that added it again, while the leader
-/// sees no gap in its log.
+/// A delayed removal notice can make a node discard the membership entry that re-added the node,
+/// while the leader sees no gap in the node's log.
 #[test]
 fn member_that_discarded_its_membership_fetches_it_again() {
     let mut cluster = TestCluster::new(SimulationConfig::NO_FAULTS, 1);
@@ -202,11 +204,11 @@ fn member_that_discarded_its_membership_fetches_it_again() {
     assert_eq!(cluster.check_placement(), Ok(()));
 }
 
-/// The node's own log still lists it as a witness, and the other members have compacted the entries
-/// that follow.
+/// A returning node's own log still lists the node as a witness (log-only voter), and the other
+/// members have compacted the later entries.
 #[test]
 fn former_witness_gets_full_snapshot() {
-    let mut cluster = TestCluster::new(FIVE_NODE_PLAN, 1);
+    let mut cluster = TestCluster::new(FIVE_NODE_CONFIG, 1);
     write_all(&mut cluster, 0);
     cluster.crash(2);
     cluster.run_until(cluster.now_ms + 9_000);
@@ -222,7 +224,7 @@ fn former_witness_gets_full_snapshot() {
 
     cluster.layout = vec![0, 1, witness];
     cluster.start(witness);
-    (0..FIVE_NODE_PLAN.nodes).for_each(|node| cluster.send_layout(node));
+    (0..FIVE_NODE_CONFIG.nodes).for_each(|node| cluster.send_layout(node));
     cluster.run_until(cluster.now_ms + 30_000);
     assert_eq!(cluster.check_placement(), Ok(()));
 }
@@ -251,14 +253,14 @@ fn leaders(cluster: &TestCluster) -> Vec<Option<(usize, Term)>> {
 
 #[test]
 fn restarted_node_regains_leadership() {
-    let plan = SimulationConfig { partitions: 30, ..SimulationConfig::NO_FAULTS };
-    let mut cluster = TestCluster::new(plan, 1);
+    let config = SimulationConfig { partitions: 30, ..SimulationConfig::NO_FAULTS };
+    let mut cluster = TestCluster::new(config, 1);
     write_all(&mut cluster, 0);
     let preferred_leader_count = |cluster: &TestCluster| {
         let leaders = leaders(cluster).into_iter().zip(0..);
-        let preferred = leaders
+        let preferred_leaders = leaders
             .filter(|(leader, partition)| leader.map(|(node, _)| node) == Some(partition % 3));
-        preferred.count()
+        preferred_leaders.count()
     };
     assert_eq!(preferred_leader_count(&cluster), 30);
     for node in 0..3 {
@@ -271,17 +273,18 @@ fn restarted_node_regains_leadership() {
         cluster.run_until(cluster.now_ms + 8_000);
     }
     assert_eq!(preferred_leader_count(&cluster), 30);
-    let before = leaders(&cluster);
+    let leaders_before = leaders(&cluster);
     for _ in 0..5 {
         let response = call_node(&mut cluster, 1, &put("another"), 1_000);
         assert!(matches!(response, Response::Written { .. }));
         cluster.run_until(cluster.now_ms + 20_000);
     }
-    assert_eq!(leaders(&cluster), before, "leadership should be stable");
+    assert_eq!(leaders(&cluster), leaders_before, "leadership should be stable");
 }
 
-/// Outages that last long enough for witnesses to replace the failed nodes.
-const LONG_OUTAGE_PLAN: SimulationConfig = SimulationConfig {
+/// A simulation configuration whose outages last long enough for witnesses (log-only voters) to
+/// replace the failed nodes.
+const LONG_OUTAGE_CONFIG: SimulationConfig = SimulationConfig {
     nodes: 5,
     keys: 6,
     fault_interval_ms: 3_000,
@@ -291,15 +294,15 @@ const LONG_OUTAGE_PLAN: SimulationConfig = SimulationConfig {
 
 fn history_is_linearizable_under_long_outages(seeds: Range<u64>) {
     for seed in seeds {
-        let plan = SimulationConfig {
+        let config = SimulationConfig {
             nodes: 4 + (seed % 3) as usize,
             replicas: if seed % 4 == 0 { 5 } else { 3 },
             changes_membership: seed % 5 == 0,
             corrupts_rows: seed % 2 == 0,
-            ..LONG_OUTAGE_PLAN
+            ..LONG_OUTAGE_CONFIG
         };
         let mut cluster =
-            run_simulation(plan, seed, 30_000).unwrap_or_else(|error| panic!("{error}"));
+            run_simulation(config, seed, 30_000).unwrap_or_else(|error| panic!("{error}"));
         if let Err(error) = cluster.check_placement() {
             println!("{}", cluster.trace.take().unwrap_or_default().join("\n"));
             panic!("seed {seed}: {error}");

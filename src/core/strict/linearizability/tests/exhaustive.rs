@@ -61,12 +61,12 @@ fn is_linearizable(register: &Register, remaining: &[&Operation], max_version: u
         let (operation, mut rest) = (remaining[position], remaining.to_vec());
         rest.remove(position);
         for version in &versions {
-            let mut after = register.clone();
-            let response = after.execute(&operation.request, Version(*version));
-            let has_changed = after.last_version != register.last_version;
-            let fits = (operation.response.as_ref())
+            let mut next_register = register.clone();
+            let response = next_register.execute(&operation.request, Version(*version));
+            let has_changed = next_register.last_version != register.last_version;
+            let matches_response = (operation.response.as_ref())
                 .map_or(has_changed, |(_, recorded)| *recorded == response);
-            if fits && is_linearizable(&after, &rest, max_version) {
+            if matches_response && is_linearizable(&next_register, &rest, max_version) {
                 return true;
             }
             if !has_changed {

@@ -53,8 +53,8 @@ impl SimulatedDisk {
         }
     }
 
-    /// Completes the oldest pending write. Returns its id, or `None` if it has none or no write is
-    /// pending.
+    /// Completes the oldest pending disk write and returns its id. Returns `None` if that write has
+    /// no id or no write is pending.
     pub fn complete_next_write(&mut self) -> Option<u64> {
         let write = self.pending_writes.pop_front()?;
         if let Some((applied, members, keeps_log_tail)) = write.snapshot {

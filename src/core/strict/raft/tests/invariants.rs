@@ -9,7 +9,7 @@ use crate::raft::log;
 /// A global view of a group's history, against which the invariants are checked.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct InvariantChecker {
-    committed: Vec<Arc<Entry>>,
+    committed_entries: Vec<Arc<Entry>>,
     leaders: BTreeMap<Term, Member>,
     acknowledged_index: Index,
     /// The first invariant violation, if any.
@@ -32,8 +32,8 @@ impl InvariantChecker {
     /// Checks that all members apply the same entry at each index (State Machine Safety).
     pub fn on_applied(&mut self, member: Member, entry: &Arc<Entry>) {
         let position = entry.index as usize - 1;
-        if position == self.committed.len() {
-            self.committed.push(entry.clone());
+        if position == self.committed_entries.len() {
+            self.committed_entries.push(entry.clone());
         }
         if let Command::SetMembership(members) = &entry.command {
             let witnesses = members.voters.iter().filter(|voter| members.witnesses.contains(voter));
@@ -43,7 +43,7 @@ impl InvariantChecker {
                 format!("no majority of {members:?} has items")
             });
         }
-        let expected = self.committed.get(position).cloned();
+        let expected = self.committed_entries.get(position).cloned();
         self.check(expected.as_ref() == Some(entry), || {
             format!("{member:?} has {entry:?} where {expected:?} was committed")
         });
@@ -51,7 +51,7 @@ impl InvariantChecker {
 
     /// Checks that every newly promoted voter, except a witness, is among `full_replicas`.
     pub fn on_voters(&mut self, entry: &Entry, full_replicas: &[Member]) {
-        let is_first = entry.index as usize > self.committed.len();
+        let is_first = entry.index as usize > self.committed_entries.len();
         let Command::SetMembership(members) = &entry.command else {
             return;
         };
@@ -60,9 +60,10 @@ impl InvariantChecker {
         };
         let mut new_voters = members.voters.iter().filter(is_new);
         if is_first && !members.outgoing_voters.is_empty() {
-            let incomplete = new_voters.find(|voter| !full_replicas.contains(voter)).copied();
-            self.check(incomplete.is_none(), || {
-                format!("{incomplete:?} has a vote and lacks items")
+            let voter_without_items =
+                new_voters.find(|voter| !full_replicas.contains(voter)).copied();
+            self.check(voter_without_items.is_none(), || {
+                format!("{voter_without_items:?} has a vote and lacks items")
             });
         }
     }
@@ -74,13 +75,13 @@ impl InvariantChecker {
         applied: Index,
         log: impl Iterator<Item = &'e Entry> + Clone,
     ) -> usize {
-        let after = self.committed.iter().skip(applied as usize);
+        let later_entries = self.committed_entries.iter().skip(applied as usize);
         let is_missing = |entry: &&Arc<Entry>| {
             let position = (entry.term, entry.index);
             !log.clone().any(|present| (present.term, present.index) == position)
         };
-        let missing = after.filter(is_missing);
-        missing.map(|entry| log::entry_size_bytes(entry)).sum()
+        let missing_entries = later_entries.filter(is_missing);
+        missing_entries.map(|entry| log::entry_size_bytes(entry)).sum()
     }
 
     /// Records that the write at this index was acknowledged to a client.
@@ -97,7 +98,7 @@ impl InvariantChecker {
 
     /// Returns the highest index that any member has applied.
     pub fn commit_index(&self) -> Index {
-        self.committed.len() as Index
+        self.committed_entries.len() as Index
     }
 
     /// Returns the index of the latest write acknowledged to a client.

@@ -41,7 +41,7 @@ struct ModelBounds {
     elections_only: bool,
     /// The maximum number of crashes.
     crashes: u8,
-    /// The node that may propose one write. `reader` may issue one ReadIndex read.
+    /// The node that may propose one write.
     writer: Option<usize>,
     reader: Option<usize>,
     /// The node that may issue one read through batched ReadIndex.
@@ -73,15 +73,15 @@ struct ModelNode {
     raft: Raft,
     disk: SimulatedDisk,
     /// The log indexes of this member's pending proposals.
-    proposed: Vec<Index>,
+    proposed_indexes: Vec<Index>,
     /// A pending read: its ReadIndex round, and the lowest index that it must observe.
     pending_read: Option<(u64, Index)>,
     /// The node's term change counter for batched ReadIndex.
     term_changes: TermChangeCounter,
     term: Term,
     leadership_ack: Option<LeadershipAck>,
-    /// A read waiting for a probe: the follower's acknowledgement, the index read, and the lowest
-    /// index that it must observe.
+    /// A read waiting for a batched ReadIndex probe: the follower's acknowledgement, the commit
+    /// index at which the read was served, and the lowest index that the read must observe.
     pending_batched_read: Option<(LeadershipAck, Index, Index)>,
 }
 
@@ -145,7 +145,7 @@ impl State {
                 me: *me,
                 raft: normalize_time(Raft::new(*me, &disk.stored_group(), NOW_MS, 0)),
                 disk,
-                proposed: Vec::new(),
+                proposed_indexes: Vec::new(),
                 pending_read: None,
                 term_changes: TermChangeCounter::new(0),
                 term: 0,
@@ -227,7 +227,7 @@ impl State {
             ModelAction::Crash(_) => {
                 self.budget.crashes -= 1;
                 node.disk.crash(0);
-                node.proposed.clear();
+                node.proposed_indexes.clear();
                 node.pending_read = None;
                 (node.leadership_ack, node.pending_batched_read) = (None, None);
                 // The term change counter must not repeat a value after a restart.
@@ -240,7 +240,7 @@ impl State {
                 // The entry is large enough to need its own AppendEntries message.
                 let command = put(1, 300 * 1024);
                 let index = node.raft.propose(NOW_MS, command, &mut raft_actions);
-                node.proposed.extend(index);
+                node.proposed_indexes.extend(index);
             }
             ModelAction::Read(_) => {
                 self.budget.reader = None;
@@ -288,7 +288,7 @@ impl State {
                 Action::Apply { entries } => self.on_applied(node_index, &entries),
                 Action::BecameFollower { .. } => {
                     let node = Arc::make_mut(&mut self.nodes[node_index]);
-                    node.proposed.clear();
+                    node.proposed_indexes.clear();
                     node.pending_read = None;
                     (node.leadership_ack, node.pending_batched_read) = (None, None);
                 }
@@ -348,7 +348,7 @@ impl State {
     fn on_applied(&mut self, node_index: usize, entries: &[Arc<Entry>]) {
         let node = &self.nodes[node_index];
         for entry in entries {
-            if node.proposed.contains(&entry.index) {
+            if node.proposed_indexes.contains(&entry.index) {
                 self.invariants.on_acknowledged(entry.index);
             }
             self.invariants.on_applied(node.me, entry);
@@ -445,7 +445,7 @@ impl Model for RaftModel {
             let members = node.raft.members();
             let can_batch_read = can_serve
                 && node.leadership_ack.is_some_and(|ack| ack.forms_quorum(node.me, members));
-            let possible = [
+            let candidate_actions = [
                 (!node.disk.pending_writes.is_empty(), ModelAction::CompleteWrites(node_index)),
                 (may_campaign, ModelAction::Campaign(node_index)),
                 (budget.crashes > 0, ModelAction::Crash(node_index)),
@@ -456,8 +456,9 @@ impl Model for RaftModel {
                     ModelAction::BatchedRead(node_index),
                 ),
             ];
-            let possible = possible.into_iter().filter(|(is_possible, _)| *is_possible);
-            actions.extend(possible.map(|(_, action)| action));
+            let candidate_actions =
+                candidate_actions.into_iter().filter(|(is_possible, _)| *is_possible);
+            actions.extend(candidate_actions.map(|(_, action)| action));
         }
     }
 

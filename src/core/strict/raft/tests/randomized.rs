@@ -131,14 +131,14 @@ fn check_convergence(sim: &mut RaftSimulation, target_nodes: &[usize]) {
     sim.run_until(end + 20_000);
     let commit_index = sim.invariants.commit_index();
     for node_index in target_nodes {
-        let applied = sim.applied(*node_index);
+        let applied = sim.applied_index(*node_index);
         sim.invariants.check(applied == commit_index && is_written, || {
             format!("stuck: node {node_index} has {applied} of {commit_index} entries")
         });
     }
-    let messages = sim.message_count;
+    let messages_before = sim.message_count;
     sim.run_until(sim.now + 10_000);
-    let is_quiescent = sim.is_quiescent() && messages == sim.message_count;
+    let is_quiescent = sim.is_quiescent() && messages_before == sim.message_count;
     sim.invariants.check(is_quiescent, || "a caught-up group did not quiesce".into());
 }
 
@@ -189,8 +189,8 @@ pub fn run(seed: u64, plan: &FaultPlan, is_verbose: bool) -> Option<String> {
             _ => {}
         }
         run_workload(&mut sim, &target_nodes);
-        let pause = sim.random_below(60) * sim.random_below(3);
-        sim.run_until(sim.now + pause);
+        let pause_ms = sim.random_below(60) * sim.random_below(3);
+        sim.run_until(sim.now + pause_ms);
     }
     if sim.invariants.violation.is_none() {
         check_convergence(&mut sim, &target_nodes);

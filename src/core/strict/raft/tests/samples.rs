@@ -1,11 +1,12 @@
-//! Samples of Raft messages, whose encodings [`crate::tests::pins`] pins.
+//! Sample Raft messages, whose encodings [`crate::tests::pins`] compares with those of the released
+//! format.
 
 use std::sync::Arc;
 
 use crate::raft::{Message, MessageBody};
 use crate::tests::pins::{PinnedSamples, entries, member};
 
-fn bodies() -> Vec<MessageBody> {
+fn sample_message_bodies() -> Vec<MessageBody> {
     vec![
         MessageBody::AppendEntries {
             prev_log: (10, 1),
@@ -33,10 +34,10 @@ fn bodies() -> Vec<MessageBody> {
 /// Returns one Raft message of each kind.
 pub(crate) fn messages() -> Vec<Message> {
     let message = |body| Message { term: 2, body };
-    bodies().into_iter().map(message).collect()
+    sample_message_bodies().into_iter().map(message).collect()
 }
 
-pub(crate) fn pin(pins: &mut PinnedSamples) {
-    pins.variants("raft-body", &bodies());
-    pins.values("raft-message", &messages());
+pub(crate) fn add_samples(pins: &mut PinnedSamples) {
+    pins.add_variants("raft-body", &sample_message_bodies());
+    pins.add_values("raft-message", &messages());
 }

@@ -54,7 +54,7 @@ pub struct SimulatedNode {
     pub max_disk_latency_ms: u64,
     disk_free_at: u64,
     tick_at: Option<u64>,
-    applied: Index,
+    applied_index: Index,
     /// The index of the last installed snapshot.
     snapshot_index: Index,
     /// Whether the leader has designated this member a witness, or `None` if unknown.
@@ -62,9 +62,9 @@ pub struct SimulatedNode {
     /// The number of snapshot transfers that this node has started.
     snapshot_count: u64,
     /// The log indexes of this member's pending proposals.
-    proposed: BTreeSet<Index>,
+    proposed_indexes: BTreeSet<Index>,
     /// The pending reads: each ReadIndex round with the lowest index that the read must observe.
-    reads: VecDeque<(u64, Index)>,
+    pending_reads: VecDeque<(u64, Index)>,
 }
 
 #[derive(Debug)]
@@ -154,12 +154,12 @@ impl RaftSimulation {
                 max_disk_latency_ms: 3,
                 disk_free_at: 0,
                 tick_at: None,
-                applied: 0,
+                applied_index: 0,
                 snapshot_index: 0,
                 is_witness: None,
                 snapshot_count: 0,
-                proposed: BTreeSet::new(),
-                reads: VecDeque::new(),
+                proposed_indexes: BTreeSet::new(),
+                pending_reads: VecDeque::new(),
             });
             if is_initial_voter {
                 sim.start(node_index);
@@ -206,7 +206,7 @@ impl RaftSimulation {
         let now = self.now;
         let node = &mut self.nodes[node_index];
         node.raft = Some(Raft::new(node.me, &node.disk.stored_group(), now, rng));
-        node.applied = node.disk.applied.0;
+        node.applied_index = node.disk.applied.0;
         if !node.disk.has_full_state {
             let from = self.random_node();
             let required_entry = (0, 0);
@@ -231,8 +231,8 @@ impl RaftSimulation {
 
     /// Cuts a node's power without notifying its peers.
     fn stop(&mut self, node_index: usize) {
-        let waiting = self.nodes[node_index].disk.pending_writes.len() as u64;
-        let completed_writes = self.random_below(waiting + 1) as usize;
+        let pending_write_count = self.nodes[node_index].disk.pending_writes.len() as u64;
+        let completed_writes = self.random_below(pending_write_count + 1) as usize;
         let node = &mut self.nodes[node_index];
         node.disk.crash(completed_writes);
         node.raft = None;
@@ -240,8 +240,8 @@ impl RaftSimulation {
         node.is_up = false;
         node.tick_at = None;
         node.frozen_until = 0;
-        node.proposed.clear();
-        node.reads.clear();
+        node.proposed_indexes.clear();
+        node.pending_reads.clear();
     }
 
     /// Delivers a failure detector event about `subject` to all other nodes, after random delays.
@@ -310,26 +310,28 @@ impl RaftSimulation {
     /// Restarts a node with an empty disk, unless that could destroy a majority of the replicas.
     pub fn wipe(&mut self, node_index: usize) {
         let full_replicas = self.nodes.iter().filter(|node| node.disk.has_full_state);
-        let alive: Vec<Member> = full_replicas.map(|node| node.me).collect();
-        let wiped = self.nodes[node_index].me;
-        let survives = |voters: &Vec<Member>| {
-            let lost = |voter: &&Member| **voter == wiped || !alive.contains(voter);
-            voters.iter().filter(lost).count() * 2 < voters.len().max(1)
+        let intact_members: Vec<Member> = full_replicas.map(|node| node.me).collect();
+        let wiped_member = self.nodes[node_index].me;
+        let keeps_majority = |voters: &Vec<Member>| {
+            let is_lost =
+                |voter: &&Member| **voter == wiped_member || !intact_members.contains(voter);
+            voters.iter().filter(is_lost).count() * 2 < voters.len().max(1)
         };
         let is_safe = self.nodes.iter().all(|node| {
-            let newest = node.raft.iter().map(Raft::members);
-            newest.chain([&node.disk.members]).all(|members| {
-                // A learner may be promoted to voter at any moment.
-                !members.learners.contains(&wiped)
-                    && survives(&members.voters)
-                    && survives(&members.outgoing_voters)
+            let latest_membership = node.raft.iter().map(Raft::members);
+            latest_membership.chain([&node.disk.members]).all(|members| {
+                // Do not wipe a learner, which may be promoted to voter at any moment.
+                !members.learners.contains(&wiped_member)
+                    && keeps_majority(&members.voters)
+                    && keeps_majority(&members.outgoing_voters)
             })
         });
         let is_target_safe =
             self.nodes.iter().all(|node| match node.raft.as_ref().map(|raft| &raft.role) {
-                Some(Role::Leader(leader_state)) => {
-                    leader_state.target_membership.iter().all(|target| survives(&target.voters))
-                }
+                Some(Role::Leader(leader_state)) => leader_state
+                    .target_membership
+                    .iter()
+                    .all(|target| keeps_majority(&target.voters)),
                 _ => true,
             });
         let all_up = self.nodes.iter().all(|node| node.is_up);
@@ -395,10 +397,11 @@ impl RaftSimulation {
                 if let Some(write_id) = node.disk.complete_next_write() {
                     raft.on_persisted(now, write_id, &mut actions);
                 }
-                // The node may have started another snapshot transfer in the meantime.
-                let mut waiting = node.disk.pending_writes.iter();
+                // Report full state only if the node has not started another snapshot transfer in
+                // the meantime.
+                let mut pending_writes = node.disk.pending_writes.iter();
                 let has_restarted_snapshot =
-                    waiting.any(|write| write.has_full_state == Some(false));
+                    pending_writes.any(|write| write.has_full_state == Some(false));
                 if node.disk.has_full_state && !had_full_state && !has_restarted_snapshot {
                     raft.set_has_full_state(now, true, &mut actions);
                 }
@@ -436,7 +439,7 @@ impl RaftSimulation {
         let may_serve = node.frozen_until <= now && node.disk.has_full_state;
         let raft = node.raft.as_mut().filter(|_| may_serve);
         let index = raft.and_then(|raft| raft.propose(now, command, &mut actions));
-        node.proposed.extend(index);
+        node.proposed_indexes.extend(index);
         self.execute_actions(node_index, actions);
         index.is_some()
     }
@@ -450,7 +453,7 @@ impl RaftSimulation {
         let may_serve = node.frozen_until <= now && node.disk.has_full_state;
         let raft = node.raft.as_mut().filter(|_| may_serve);
         if let Some(round) = raft.and_then(|raft| raft.request_read_index(now, &mut actions)) {
-            node.reads.push_back((round, acknowledged_index));
+            node.pending_reads.push_back((round, acknowledged_index));
         }
         self.execute_actions(node_index, actions);
     }
@@ -508,8 +511,8 @@ impl RaftSimulation {
                 }
                 Action::BecameLeader { .. } => {}
                 Action::BecameFollower { .. } => {
-                    self.nodes[node_index].proposed.clear();
-                    self.nodes[node_index].reads.clear();
+                    self.nodes[node_index].proposed_indexes.clear();
+                    self.nodes[node_index].pending_reads.clear();
                 }
                 Action::ReadReady { read_round, index } => {
                     self.on_read_ready(node_index, read_round, index)
@@ -554,9 +557,9 @@ impl RaftSimulation {
 
     fn on_applied(&mut self, node_index: usize, entry: &Arc<Entry>) {
         let node = &mut self.nodes[node_index];
-        let expected = node.applied + 1;
-        node.applied = entry.index;
-        if node.proposed.remove(&entry.index) {
+        let expected = node.applied_index + 1;
+        node.applied_index = entry.index;
+        if node.proposed_indexes.remove(&entry.index) {
             self.invariants.on_acknowledged(entry.index);
         }
         let full_replicas: Vec<Member> = (self.nodes.iter())
@@ -572,15 +575,16 @@ impl RaftSimulation {
 
     fn on_read_ready(&mut self, node_index: usize, round: u64, index: Index) {
         let node = &mut self.nodes[node_index];
-        let applied = node.applied;
+        let applied = node.applied_index;
         while let Some((_, acknowledged_index)) =
-            node.reads.pop_front_if(|(requested_round, _)| *requested_round <= round)
+            node.pending_reads.pop_front_if(|(requested_round, _)| *requested_round <= round)
         {
             self.invariants.on_read(node.me, index.min(applied), acknowledged_index);
         }
     }
 
-    /// Checks Election Safety after a step, and schedules the member's next tick or its removal.
+    /// Checks that the term has at most one leader after a member has handled an event, and
+    /// schedules the member's next tick or its removal.
     fn after_step(&mut self, node_index: usize) {
         let node = &self.nodes[node_index];
         let Some(raft) = &node.raft else { return };
@@ -607,7 +611,7 @@ impl RaftSimulation {
     }
 
     /// Returns the applied index of a node.
-    pub fn applied(&self, node_index: usize) -> Index {
-        self.nodes[node_index].applied
+    pub fn applied_index(&self, node_index: usize) -> Index {
+        self.nodes[node_index].applied_index
     }
 }

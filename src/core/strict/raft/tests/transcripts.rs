@@ -26,28 +26,30 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Records a member's state if it has changed, and the actions of its last step.
+    /// Records a member's state if the state has changed, and the actions that the member emitted
+    /// for its last event.
     pub fn record_step(
         &mut self,
         raft: &Raft,
         actions: &[Action],
         failed_links: &BTreeSet<(usize, usize)>,
     ) {
-        let (me, state) = (name(raft.me), format_state(raft));
+        let (me, state) = (node_name(raft.me), format_state(raft));
         if self.states.insert(raft.me, state.clone()).as_ref() != Some(&state) {
             self.lines.push(format!("{me} is {state}"));
         }
         self.lines.extend(actions.iter().filter_map(|action| match action {
             Action::Send { to, message } => {
                 let is_dropped = failed_links.contains(&(node_index(raft.me), node_index(*to)));
-                let (message, dropped) = (format_message(message), flag(is_dropped, " (dropped)"));
-                Some(format!("  {me} -> {} {message}{dropped}", name(*to)))
+                let (message, dropped) =
+                    (format_message(message), text_if(is_dropped, " (dropped)"));
+                Some(format!("  {me} -> {} {message}{dropped}", node_name(*to)))
             }
             Action::Apply { entries } => {
-                Some(format!("{me} applies {}", list(entries, |entry| format_entry(entry))))
+                Some(format!("{me} applies {}", format_list(entries, |entry| format_entry(entry))))
             }
             Action::NeedsSnapshot { member } => {
-                Some(format!("{me} reports that {} needs a snapshot", name(*member)))
+                Some(format!("{me} reports that {} needs a snapshot", node_name(*member)))
             }
             _ => None,
         }));
@@ -58,15 +60,15 @@ fn node_index(member: Member) -> usize {
     member.node.0 as usize - 1
 }
 
-fn name(member: Member) -> String {
+fn node_name(member: Member) -> String {
     format!("n{}", node_index(member))
 }
 
-fn flag(is_set: bool, text: &str) -> &str {
+fn text_if(is_set: bool, text: &str) -> &str {
     if is_set { text } else { "" }
 }
 
-fn list<T>(items: impl IntoIterator<Item = T>, format: impl Fn(T) -> String) -> String {
+fn format_list<T>(items: impl IntoIterator<Item = T>, format: impl Fn(T) -> String) -> String {
     format!("[{}]", items.into_iter().map(format).collect::<Vec<_>>().join(", "))
 }
 
@@ -78,7 +80,7 @@ fn format_state(raft: &Raft) -> String {
         Role::Candidate { .. } => "candidate",
         Role::Leader(_) => "leader",
     };
-    let snapshot = flag(!raft.has_full_state, ", receiving a snapshot");
+    let snapshot = text_if(!raft.has_full_state, ", receiving a snapshot");
     format!("{role} in term {}{snapshot}", raft.hard_state.term)
 }
 
@@ -93,7 +95,9 @@ fn format_entry(entry: &Entry) -> String {
             [("voters", voters), ("outgoing", outgoing_voters), ("learners", learners)]
                 .into_iter()
                 .filter(|(_, members)| !members.is_empty())
-                .map(|(role, members)| format!("{role}={}", list(members.iter().copied(), name)))
+                .map(|(role, members)| {
+                    format!("{role}={}", format_list(members.iter().copied(), node_name))
+                })
                 .collect::<Vec<_>>()
                 .join(" ")
         }
@@ -108,8 +112,8 @@ fn format_message(Message { term, body }: &Message) -> String {
             "AppendEntries term={term} prev={}@{} {} commit={commit_index}{}",
             prev_log.0,
             prev_log.1,
-            list(entries, |entry| format_position(entry)),
-            flag(*quiesce, " quiesce"),
+            format_list(entries, |entry| format_position(entry)),
+            text_if(*quiesce, " quiesce"),
         ),
         MessageBody::AppendResponse { match_index, rejected_index, .. } => {
             let rejected = rejected_index.map(|index| format!(" rejected={index}"));
@@ -118,12 +122,12 @@ fn format_message(Message { term, body }: &Message) -> String {
         }
         MessageBody::RequestVote { last_log: (index, last_term), pre_vote, transfer } => format!(
             "RequestVote term={term} last={index}@{last_term}{}{}",
-            flag(*pre_vote, " pre-vote"),
-            flag(*transfer, " transfer"),
+            text_if(*pre_vote, " pre-vote"),
+            text_if(*transfer, " transfer"),
         ),
         MessageBody::VoteResponse { pre_vote, granted } => {
             let outcome = if *granted { "granted" } else { "rejected" };
-            format!("VoteResponse term={term}{} {outcome}", flag(*pre_vote, " pre-vote"))
+            format!("VoteResponse term={term}{} {outcome}", text_if(*pre_vote, " pre-vote"))
         }
         MessageBody::Removed { as_of, .. } => {
             format!("Removed term={term} as_of={}@{}", as_of.0, as_of.1)
@@ -138,13 +142,13 @@ fn format_status(node: &SimulatedNode) -> String {
             "{}, commit={} log={}{}",
             format_state(raft),
             raft.log.commit_index(),
-            list(&node.disk.log, |entry| format_position(entry)),
-            flag(raft.is_quiescent(), " quiescent"),
+            format_list(&node.disk.log, |entry| format_position(entry)),
+            text_if(raft.is_quiescent(), " quiescent"),
         ),
         None if node.is_up => "no replica".to_owned(),
         None => "down".to_owned(),
     };
-    format!("{}: {status}", name(node.me))
+    format!("{}: {status}", node_name(node.me))
 }
 
 #[derive(Default)]
@@ -171,7 +175,7 @@ impl Runner for TranscriptRunner {
         let sim = self.sim.as_mut().ok_or("a script begins with `cluster`")?;
         let mut nodes: Vec<usize> = Vec::new();
         while let Some(node) = args.next_pos() {
-            let index = sim.nodes.iter().position(|other| name(other.me) == node);
+            let index = sim.nodes.iter().position(|other| node_name(other.me) == node);
             nodes.push(index.ok_or("unknown node")?);
         }
         let mut lines: Vec<String> = Vec::new();

@@ -27,8 +27,8 @@ fn run_workload(sim: &mut RaftSimulation, target: &Membership, duration_ms: u64)
             write_count += u64::from(sim.propose(node_index));
             sim.read(node_index);
         }
-        let pause = 1 + sim.random_below(40);
-        sim.run_until(sim.now + pause);
+        let pause_ms = 1 + sim.random_below(40);
+        sim.run_until(sim.now + pause_ms);
     }
     write_count
 }
@@ -49,7 +49,7 @@ fn witness_and_one_replica_preserve_all_writes() {
         }
         run_workload(&mut sim, &full_membership, 1_500);
         let first_leader = leader(&sim).expect("two members are left");
-        let lagging = 1 - first_leader;
+        let lagging_replica = 1 - first_leader;
         let with_witness = Membership {
             voters: vec![a, b, d],
             learners: vec![c],
@@ -66,7 +66,7 @@ fn witness_and_one_replica_preserve_all_writes() {
         // The other full replica lags while the witness is added, and the leader may fail right
         // afterwards.
         if seed % 2 == 0 {
-            sim.disconnect(first_leader, lagging);
+            sim.disconnect(first_leader, lagging_replica);
         }
         for step in 0..500 {
             if is_witness_voting(&sim) {
@@ -79,7 +79,7 @@ fn witness_and_one_replica_preserve_all_writes() {
         }
         assert!(is_witness_voting(&sim), "seed {seed}: the witness did not become a voter");
         if seed % 2 > 0 {
-            sim.disconnect(first_leader, lagging);
+            sim.disconnect(first_leader, lagging_replica);
             run_workload(&mut sim, &with_witness, 1_000);
         }
         sim.kill(first_leader);
@@ -90,14 +90,18 @@ fn witness_and_one_replica_preserve_all_writes() {
         let write_count = run_workload(&mut sim, &with_witness, 10_000);
         assert_eq!(sim.invariants.violation, None, "seed {seed}");
         assert!(write_count > 20, "seed {seed}: {write_count} writes");
-        assert_eq!(leader(&sim), Some(lagging), "seed {seed}: the full replica should lead");
+        assert_eq!(
+            leader(&sim),
+            Some(lagging_replica),
+            "seed {seed}: the full replica should lead"
+        );
         // The failed members recover, and the witness is removed.
         sim.heal();
         run_workload(&mut sim, &full_membership, 10_000);
         assert_eq!(sim.invariants.violation, None, "seed {seed}");
         let commit_index = sim.invariants.commit_index();
         for node_index in 0..3 {
-            assert!(sim.applied(node_index) + 5 > commit_index, "seed {seed}: {node_index}");
+            assert!(sim.applied_index(node_index) + 5 > commit_index, "seed {seed}: {node_index}");
         }
     }
 }

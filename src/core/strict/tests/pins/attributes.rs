@@ -1,4 +1,4 @@
-//! Samples of the DynamoDB API's edits, which travel inside strict requests and responses.
+//! Samples of DynamoDB API writes, which are embedded in strict-table requests and responses.
 
 use kinfold_attributes::condition::{Comparison, Condition, Operand};
 use kinfold_attributes::item_write::{
@@ -40,12 +40,12 @@ fn values() -> Vec<Value> {
     ]
 }
 
-fn steps() -> Vec<PathSegment> {
+fn path_segments() -> Vec<PathSegment> {
     vec![PathSegment::MapKey("sku".into()), PathSegment::ListIndex(3)]
 }
 
 fn path() -> Path {
-    Path { attribute: "lines".into(), segments: steps() }
+    Path { attribute: "lines".into(), segments: path_segments() }
 }
 
 fn operands() -> [Operand; 3] {
@@ -70,7 +70,7 @@ fn conditions() -> Vec<Condition> {
     ]
 }
 
-fn terms() -> Vec<SetOperand> {
+fn set_operands() -> Vec<SetOperand> {
     let left = || Box::new(SetOperand::Path(path()));
     let right = || Box::new(SetOperand::Value(string("x")));
     vec![
@@ -83,7 +83,7 @@ fn terms() -> Vec<SetOperand> {
     ]
 }
 
-fn changes() -> Vec<UpdateAction> {
+fn update_actions() -> Vec<UpdateAction> {
     vec![
         UpdateAction::Set(SetOperand::Value(string("x"))),
         UpdateAction::Remove,
@@ -92,8 +92,8 @@ fn changes() -> Vec<UpdateAction> {
     ]
 }
 
-fn actions() -> Vec<WriteAction> {
-    let update = Update(changes().into_iter().map(|change| (path(), change)).collect());
+fn write_actions() -> Vec<WriteAction> {
+    let update = Update(update_actions().into_iter().map(|change| (path(), change)).collect());
     vec![
         WriteAction::Put(attributes()),
         WriteAction::Update(attributes(), update),
@@ -103,7 +103,7 @@ fn actions() -> Vec<WriteAction> {
     ]
 }
 
-fn shape() -> ItemSchema {
+fn item_schema() -> ItemSchema {
     let key = |name: &str, type_name: &str| KeyAttribute {
         name: name.into(),
         type_name: type_name.into(),
@@ -124,7 +124,7 @@ fn shape() -> ItemSchema {
 
 fn schema() -> Schema {
     Schema {
-        shape: shape(),
+        shape: item_schema(),
         created_us: 1,
         throughput: Some(Throughput { reads: 2, writes: 3 }),
         is_protected: true,
@@ -140,7 +140,7 @@ fn schema() -> Schema {
     }
 }
 
-fn faults() -> Vec<AttributeError> {
+fn attribute_errors() -> Vec<AttributeError> {
     vec![
         AttributeError::Malformed("why".into()),
         AttributeError::NoType,
@@ -178,13 +178,13 @@ fn faults() -> Vec<AttributeError> {
     ]
 }
 
-pub(super) fn pin(pins: &mut PinnedSamples) {
+pub(super) fn add_samples(pins: &mut PinnedSamples) {
     use Comparison::*;
     use ReturnValues::*;
 
-    pins.variants("attribute-value", &values());
-    pins.variants("path-step", &steps());
-    pins.variants("operand", &operands());
+    pins.add_variants("attribute-value", &values());
+    pins.add_variants("path-step", &path_segments());
+    pins.add_variants("operand", &operands());
     let comparisons = [
         Equal,
         NotEqual,
@@ -196,35 +196,36 @@ pub(super) fn pin(pins: &mut PinnedSamples) {
         Contains,
         HasType,
     ];
-    pins.variants("comparison", &comparisons);
-    pins.variants("condition-expression", &conditions());
-    pins.variants("update-term", &terms());
-    pins.variants("update-action", &changes());
-    pins.variants("edit-action", &actions());
-    let returns = [Nothing, AllOld, UpdatedOld, AllNew, UpdatedNew];
-    pins.variants("return-values", &returns);
-    let edit = |action| ItemWrite {
-        schema: shape(),
+    pins.add_variants("comparison", &comparisons);
+    pins.add_variants("condition-expression", &conditions());
+    pins.add_variants("update-term", &set_operands());
+    pins.add_variants("update-action", &update_actions());
+    pins.add_variants("edit-action", &write_actions());
+    let return_value_options = [Nothing, AllOld, UpdatedOld, AllNew, UpdatedNew];
+    pins.add_variants("return-values", &return_value_options);
+    let item_write = |action| ItemWrite {
+        schema: item_schema(),
         condition: Some(Condition::All(conditions())),
         action,
         return_values: UpdatedOld,
         returns_capacity: true,
     };
-    pins.values("edit", &actions().into_iter().map(edit).collect::<Vec<_>>());
+    pins.add_values("edit", &write_actions().into_iter().map(item_write).collect::<Vec<_>>());
     let report = WriteReport {
         attributes: Some("{}".into()),
         consumed_capacity: WriteCapacity { table: 100, indexes: vec![("ByState".into(), 40)] },
     };
-    pins.value("edit-report", &report);
+    pins.add_value("edit-report", &report);
 
-    // These two are serialized as JSON, so the names of their variants and fields are pinned.
+    // Schemas and attribute errors are serialized as JSON, so their variant and field names must
+    // not change.
     let json = serde_json::to_string(&schema()).expect("JSON");
     assert_eq!(serde_json::from_str(&json).ok(), Some(schema()));
-    pins.text("schema", json);
-    assert_covers_variants("fault", &faults());
-    for (number, fault) in faults().into_iter().enumerate() {
-        let json = serde_json::to_string(&fault).expect("JSON");
-        assert_eq!(AttributeError::decode(&json), fault);
-        pins.text(&format!("fault {number}"), json);
+    pins.add_text("schema", json);
+    assert_covers_variants("fault", &attribute_errors());
+    for (number, error) in attribute_errors().into_iter().enumerate() {
+        let json = serde_json::to_string(&error).expect("JSON");
+        assert_eq!(AttributeError::decode(&json), error);
+        pins.add_text(&format!("fault {number}"), json);
     }
 }

@@ -123,27 +123,27 @@ pub(crate) fn page() -> SnapshotPage {
     }
 }
 
-pub(super) fn pin(pins: &mut PinnedSamples) {
-    pins.variants("change", &changes());
-    pins.variants("command", &commands());
-    pins.values("entry", &entries());
+pub(super) fn add_samples(pins: &mut PinnedSamples) {
+    pins.add_variants("change", &changes());
+    pins.add_variants("command", &commands());
+    pins.add_values("entry", &entries());
     let hard_state = HardState { term: 2, voted_for: Some(member(1)) };
-    pins.value("hard-state", &hard_state);
-    pins.value("group-state", &state());
+    pins.add_value("hard-state", &hard_state);
+    pins.add_value("group-state", &state());
     let kinds = [ChangeKind::Written(Version(300)), ChangeKind::Deleted, ChangeKind::Expired];
-    pins.variants("change-kind", &kinds);
+    pins.add_variants("change-kind", &kinds);
     let progress = [
         MissingState::Everything,
         MissingState::Items { after: Some(key()), catch_up_index: 1 },
         MissingState::DedupRecords { catch_up_index: 2 },
         MissingState::Entries { catch_up_index: 3 },
     ];
-    pins.variants("snapshot-progress", &progress);
+    pins.add_variants("snapshot-progress", &progress);
     let cursors = [
         snapshot_cursor(),
         SnapshotCursor::DedupRecords { after: 1 << 100 },
         SnapshotCursor::StateOnly,
     ];
-    pins.variants("snapshot-cursor", &cursors);
-    pins.value("snapshot-page", &page());
+    pins.add_variants("snapshot-cursor", &cursors);
+    pins.add_value("snapshot-page", &page());
 }

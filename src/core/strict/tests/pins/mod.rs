@@ -33,44 +33,44 @@ const PINNED_ENCODINGS: &str = include_str!("5.txt");
 pub(crate) struct PinnedSamples(Vec<(String, String)>);
 
 impl PinnedSamples {
-    /// Adds a sample that is pinned as text.
-    fn text(&mut self, name: &str, text: String) {
+    /// Adds a sample whose expected encoding is stored as plain text.
+    fn add_text(&mut self, name: &str, text: String) {
         self.0.push((name.to_owned(), text));
     }
 
-    /// Adds a sample that is pinned as hex digits.
-    fn bytes(&mut self, name: &str, bytes: &[u8]) {
+    /// Adds a sample whose expected encoding is stored as hex digits.
+    fn add_bytes(&mut self, name: &str, bytes: &[u8]) {
         let hex = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        self.text(name, hex);
+        self.add_text(name, hex);
     }
 
     /// Adds the encoding of a value, and checks that it decodes to the same value.
-    pub(crate) fn value<T>(&mut self, name: &str, value: &T)
+    pub(crate) fn add_value<T>(&mut self, name: &str, value: &T)
     where
         T: Serialize + DeserializeOwned + PartialEq + Debug,
     {
         let bytes = encode(value);
         assert_eq!(format::decode(&bytes, FORMAT_VERSION).as_ref(), Ok(value));
-        self.bytes(name, &bytes);
+        self.add_bytes(name, &bytes);
     }
 
     /// Adds numbered samples of one type.
-    pub(crate) fn values<T>(&mut self, name: &str, values: &[T])
+    pub(crate) fn add_values<T>(&mut self, name: &str, values: &[T])
     where
         T: Serialize + DeserializeOwned + PartialEq + Debug,
     {
         for (number, value) in values.iter().enumerate() {
-            self.value(&format!("{name} {number}"), value);
+            self.add_value(&format!("{name} {number}"), value);
         }
     }
 
     /// Adds numbered samples of an enum, and checks that every variant has one.
-    pub(crate) fn variants<T>(&mut self, name: &str, values: &[T])
+    pub(crate) fn add_variants<T>(&mut self, name: &str, values: &[T])
     where
         T: Serialize + DeserializeOwned + PartialEq + Debug,
     {
         assert_covers_variants(name, values);
-        self.values(name, values);
+        self.add_values(name, values);
     }
 }
 
@@ -83,9 +83,10 @@ fn assert_covers_variants<T: Serialize + DeserializeOwned>(name: &str, values: &
     drop(T::deserialize(VariantNames(&mut variants)));
     assert!(!variants.is_empty(), "{name} is not an enum");
     // Postcard starts an enum with the index of its variant.
-    let covered: BTreeSet<usize> = values.iter().map(|value| encode(value)[0].into()).collect();
+    let covered_variants: BTreeSet<usize> =
+        values.iter().map(|value| encode(value)[0].into()).collect();
     for (index, variant) in variants.iter().enumerate() {
-        assert!(covered.contains(&index), "{name}: no sample of {variant}");
+        assert!(covered_variants.contains(&index), "{name}: no sample of {variant}");
     }
 }
 
@@ -118,27 +119,27 @@ impl<'de> Deserializer<'de> for VariantNames<'_> {
 #[test]
 fn strict_formats_match_release_0_3() {
     let mut pins = PinnedSamples::default();
-    attributes::pin(&mut pins);
-    requests::pin(&mut pins);
-    log::pin(&mut pins);
-    rows::pin(&mut pins);
-    crate::raft::tests::samples::pin(&mut pins);
-    crate::groups::tests::samples::pin(&mut pins);
+    attributes::add_samples(&mut pins);
+    requests::add_samples(&mut pins);
+    log::add_samples(&mut pins);
+    rows::add_samples(&mut pins);
+    crate::raft::tests::samples::add_samples(&mut pins);
+    crate::groups::tests::samples::add_samples(&mut pins);
 
     let lines = PINNED_ENCODINGS.lines();
-    let mut pinned: BTreeMap<&str, &str> =
+    let mut expected_encodings: BTreeMap<&str, &str> =
         lines.map(|line| line.split_once(": ").expect("a name and its encoding")).collect();
-    let mut unpinned = String::new();
+    let mut missing_lines = String::new();
     for (name, encoded) in &pins.0 {
-        match pinned.remove(name.as_str()) {
+        match expected_encodings.remove(name.as_str()) {
             Some(expected) => assert_eq!(
                 encoded, expected,
                 "the encoding of `{name}` changed, so release 0.3 could not read it. Keep the order \
                  of variants and fields; src/core/causality/format/mod.rs explains how to extend a format"
             ),
-            None => unpinned += &format!("{name}: {encoded}\n"),
+            None => missing_lines += &format!("{name}: {encoded}\n"),
         }
     }
-    assert!(unpinned.is_empty(), "add these lines to 5.txt:\n{unpinned}");
-    assert!(pinned.is_empty(), "samples were removed: {pinned:?}");
+    assert!(missing_lines.is_empty(), "add these lines to 5.txt:\n{missing_lines}");
+    assert!(expected_encodings.is_empty(), "samples were removed: {expected_encodings:?}");
 }

@@ -5,7 +5,7 @@ use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::range::KeyRange;
 
 use super::PinnedSamples;
-use super::rows::{attempt_id, index_tasks, transaction_record};
+use super::rows::{index_tasks, transaction_attempt, transaction_record};
 use crate::derived::KeyPrefix;
 use crate::request::{
     ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, Condition, ExpiryPolicy, Item,
@@ -51,7 +51,7 @@ pub(crate) fn request(kind: RequestKind) -> Request {
 }
 
 fn transaction_steps() -> Vec<TransactionStep> {
-    let txn = attempt_id();
+    let txn = transaction_attempt();
     vec![
         TransactionStep::WriteIntent { txn, kind: RequestKind::Get, waits_on_conflict: true },
         TransactionStep::ResolveIntent { txn, committed: true },
@@ -62,7 +62,7 @@ fn transaction_steps() -> Vec<TransactionStep> {
     ]
 }
 
-fn operations() -> Vec<RequestKind> {
+fn request_kinds() -> Vec<RequestKind> {
     let query =
         || ChangeQuery { start: ChangeQueryStart::After(Version(9)), limit: 10, max_bytes: 1_000 };
     let scan = |reverse| RangeScan {
@@ -168,38 +168,38 @@ pub(crate) fn responses() -> Vec<Response> {
     ]
 }
 
-pub(super) fn pin(pins: &mut PinnedSamples) {
+pub(super) fn add_samples(pins: &mut PinnedSamples) {
     let expiries =
         [ExpiryPolicy::Never, ExpiryPolicy::At(1), ExpiryPolicy::After(2), ExpiryPolicy::Unchanged];
-    pins.variants("expiry", &expiries);
+    pins.add_variants("expiry", &expiries);
     let conditions = [
         Condition::None,
         Condition::Exists,
         Condition::Absent,
         Condition::VersionIn(vec![Version(1), Version(300)]),
     ];
-    pins.variants("precondition", &conditions);
-    pins.variants(
+    pins.add_variants("precondition", &conditions);
+    pins.add_variants(
         "list-projection",
         &[ScanProjection::Metadata, ScanProjection::Values, ScanProjection::ValuesAndState],
     );
     let starts =
         [ChangeQueryStart::Now, ChangeQueryStart::Oldest, ChangeQueryStart::After(Version(9))];
-    pins.variants("feed-start", &starts);
+    pins.add_variants("feed-start", &starts);
     let images = [
         ItemAfterChange::Item(Box::new(item())),
         ItemAfterChange::Deleted,
         ItemAfterChange::Expired,
     ];
-    pins.variants("new-image", &images);
-    let callers =
+    pins.add_variants("new-image", &images);
+    let requesters =
         [StatusRequester::Reader, StatusRequester::Coordinator, StatusRequester::BlockedWriter];
-    pins.variants("transaction-caller", &callers);
-    pins.variants("transaction-step", &transaction_steps());
-    pins.variants("operation", &operations());
-    let requests: Vec<Request> = operations().into_iter().map(request).collect();
-    pins.values("request", &requests);
-    pins.variants("outcome", &outcomes());
-    pins.variants("rejection", &rejections());
-    pins.variants("response", &responses());
+    pins.add_variants("transaction-caller", &requesters);
+    pins.add_variants("transaction-step", &transaction_steps());
+    pins.add_variants("operation", &request_kinds());
+    let requests: Vec<Request> = request_kinds().into_iter().map(request).collect();
+    pins.add_values("request", &requests);
+    pins.add_variants("outcome", &outcomes());
+    pins.add_variants("rejection", &rejections());
+    pins.add_variants("response", &responses());
 }

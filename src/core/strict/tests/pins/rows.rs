@@ -14,7 +14,7 @@ use crate::request::{Item, ItemAfterChange, Response, StrictRequestId, Version};
 use crate::transactions::intent::{IntentEffect, WriteIntent};
 use crate::transactions::{TransactionAttempt, TransactionRecord};
 
-pub(super) fn attempt_id() -> TransactionAttempt {
+pub(super) fn transaction_attempt() -> TransactionAttempt {
     TransactionAttempt {
         request_id: StrictRequestId(*b"transaction-0001"),
         digest: 78,
@@ -68,27 +68,30 @@ pub(super) fn index_tasks() -> Vec<IndexTask> {
     ]
 }
 
-fn pin_transactions(pins: &mut PinnedSamples) {
-    let results = [IntentEffect::Keep, IntentEffect::Delete, IntentEffect::Put(item())];
-    pins.variants("intent-result", &results);
-    let intents =
-        results.map(|after| WriteIntent { txn: attempt_id(), before: Some(item()), after });
-    pins.values("intent", &intents);
-    pins.value("intent-row", &intents[0].to_change(Some(1)));
-    pins.value("intent-request-id", &attempt_id().intent_request_id(1));
-    pins.value("transaction-record", &transaction_record());
-    pins.bytes("transaction-record-key", attempt_id().record_key().as_bytes());
+fn add_transaction_samples(pins: &mut PinnedSamples) {
+    let intent_effects = [IntentEffect::Keep, IntentEffect::Delete, IntentEffect::Put(item())];
+    pins.add_variants("intent-result", &intent_effects);
+    let intents = intent_effects.map(|after| WriteIntent {
+        txn: transaction_attempt(),
+        before: Some(item()),
+        after,
+    });
+    pins.add_values("intent", &intents);
+    pins.add_value("intent-row", &intents[0].to_change(Some(1)));
+    pins.add_value("intent-request-id", &transaction_attempt().intent_request_id(1));
+    pins.add_value("transaction-record", &transaction_record());
+    pins.add_bytes("transaction-record-key", transaction_attempt().record_key().as_bytes());
 }
 
-fn pin_indexes(pins: &mut PinnedSamples) {
-    pins.variants("background-task", &index_tasks());
-    pins.values("outbox-record", &outbox_records());
-    pins.bytes("outbox-key", OutboxRecord::key(Version(16)).as_bytes());
+fn add_index_samples(pins: &mut PinnedSamples) {
+    pins.add_variants("background-task", &index_tasks());
+    pins.add_values("outbox-record", &outbox_records());
+    pins.add_bytes("outbox-key", OutboxRecord::key(Version(16)).as_bytes());
     let watermark_key = outbox::watermark_key(Partition(6));
-    pins.bytes("outbox-cursor-key", watermark_key.as_bytes());
-    pins.value("key-prefix", &KeyPrefix::from_parts(&[b"index", b"by_email"]));
+    pins.add_bytes("outbox-cursor-key", watermark_key.as_bytes());
+    pins.add_value("key-prefix", &KeyPrefix::from_parts(&[b"index", b"by_email"]));
     let entry = index::IndexEntry { key: key(), item: Some(item()) };
-    pins.value("index-entry", &entry);
+    pins.add_value("index-entry", &entry);
     let document = Item {
         value: Bytes::from_static(br#"{"email":"a@example.org","day":-1.5}"#),
         content_type: "application/json".into(),
@@ -98,24 +101,24 @@ fn pin_indexes(pins: &mut PinnedSamples) {
         let definition = secondary_index(is_local);
         let entry = definition.entry_key(&key(), &document);
         let entry = entry.expect("valid fields").expect("the item is indexed");
-        pins.bytes(&format!("index-key {name}"), entry.as_bytes());
+        pins.add_bytes(&format!("index-key {name}"), entry.as_bytes());
         if !is_local {
-            pins.value("index-partition", &index::entry_partition(&entry, 256));
+            pins.add_value("index-partition", &index::entry_partition(&entry, 256));
         }
     }
 }
 
-pub(super) fn pin(pins: &mut PinnedSamples) {
-    pin_transactions(pins);
-    pin_indexes(pins);
+pub(super) fn add_samples(pins: &mut PinnedSamples) {
+    add_transaction_samples(pins);
+    add_index_samples(pins);
     let record = HistoryRecord {
         key: key(),
         version: Version(301),
         old: Some(item()),
         new: ItemAfterChange::Deleted,
-        transaction: Some(attempt_id().request_id),
+        transaction: Some(transaction_attempt().request_id),
     };
-    pins.value("history-record", &record);
+    pins.add_value("history-record", &record);
     let history_key = KEY_PREFIX.history_key(TABLE, Version(301));
-    pins.bytes("history-key", history_key.as_bytes());
+    pins.add_bytes("history-key", history_key.as_bytes());
 }

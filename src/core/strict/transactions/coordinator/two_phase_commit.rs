@@ -49,13 +49,13 @@ impl Coordinator {
             kind: part.kind.clone(),
             waits_on_conflict: self.attempt_number > 0,
         };
-        let item = (part.partition, part.key.clone());
+        let item_location = (part.partition, part.key.clone());
         // Reserve a fifth of the remaining time for writing the transaction record.
         let timeout_ms = self.remaining_ms(env) * 4 / 5;
         let request_id = self.txn.intent_request_id(position);
         self.send_step(
             StepKind::WriteIntent(position),
-            item,
+            item_location,
             (step, request_id),
             timeout_ms,
             actions,
@@ -108,7 +108,8 @@ impl Coordinator {
                 | Rejection::NotReady(_)
                 | Rejection::Overloaded,
             ) => {
-                // These rejections apply to the whole transaction, not to one item.
+                // Respond to the client immediately: these rejections apply to the whole
+                // transaction, not to one item.
                 let is_transient = matches!(
                     response,
                     Response::Rejected(Rejection::NotReady(_) | Rejection::Overloaded)
@@ -151,7 +152,7 @@ impl Coordinator {
         let is_final = !self.intents.iter().any(is_transient);
         let must_record_responses = self.has_idempotency_key && self.is_client_retry && is_final;
         if proposal == ProposedDecision::Reject && self.is_client_retry && !is_final {
-            // An earlier client attempt may still commit.
+            // Report the outcome as unknown: an earlier attempt by the client may still commit.
             self.respond(self.indeterminate_response(), actions);
         }
         let holds_no_intent = |intent: &IntentStatus| {
@@ -227,7 +228,8 @@ impl Coordinator {
             (Response::Written { .. }, ProposedDecision::Retry) => {
                 self.resolve_intents(false, true, env, actions)
             }
-            // The group leaders clean up any remaining intents.
+            // Finish without resolving the write intents: the Raft group leaders clean up any that
+            // remain.
             (Response::Rejected(rejection), ProposedDecision::Commit) => {
                 self.finish_with(Response::Rejected(rejection), actions);
             }
@@ -289,14 +291,14 @@ impl Coordinator {
         for position in &unresolved {
             let part = &self.parts[*position];
             let step = TransactionStep::ResolveIntent { txn: self.txn, committed };
-            let item = (part.partition, part.key.clone());
+            let item_location = (part.partition, part.key.clone());
             // Generated request ids start with a timestamp, so that stores insert them in append
             // order.
             let request_id = u128::from(env.time_us) << 64 | u128::from((env.rng)());
             let step = (step, StrictRequestId(request_id.to_be_bytes()));
             self.send_step(
                 StepKind::ResolveIntent(*position),
-                item,
+                item_location,
                 step,
                 CLEANUP_TIMEOUT_MS,
                 actions,

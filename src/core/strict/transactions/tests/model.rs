@@ -93,7 +93,7 @@ fn find_violation(bounds: ModelBounds, planted_bug: Option<PlantedBug>) -> Optio
 }
 
 /// Asserts that the invariants hold within the bounds, and that each planted bug violates them.
-fn check(bounds: ModelBounds, bugs: &[PlantedBug]) {
+fn assert_invariants_and_detect_bugs(bounds: ModelBounds, bugs: &[PlantedBug]) {
     assert_eq!(find_violation(bounds, None), None);
     for bug in bugs {
         let violation = find_violation(bounds, Some(*bug));
@@ -105,7 +105,10 @@ fn check(bounds: ModelBounds, bugs: &[PlantedBug]) {
 #[ignore = "full tier"]
 fn two_transactions_and_a_reader_are_linearizable() {
     let bounds = ModelBounds { retries: 1, has_slow_reader: true, ..DEFAULT_BOUNDS };
-    check(bounds, &[PlantedBug::IntentReadAsAborted, PlantedBug::IntentReadAsCommitted]);
+    assert_invariants_and_detect_bugs(
+        bounds,
+        &[PlantedBug::IntentReadAsAborted, PlantedBug::IntentReadAsCommitted],
+    );
 }
 
 #[test]
@@ -125,14 +128,14 @@ fn single_writes_and_forced_aborts_preserve_atomicity() {
         PlantedBug::ConditionCheckWithoutIntent,
         PlantedBug::IntentWrittenTwice,
     ];
-    check(bounds, &bugs);
+    assert_invariants_and_detect_bugs(bounds, &bugs);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn intent_is_resolved_only_for_its_own_transaction() {
     let bounds = ModelBounds { duplicates: 1, ..DEFAULT_BOUNDS };
-    check(bounds, &[PlantedBug::ForeignIntentResolved]);
+    assert_invariants_and_detect_bugs(bounds, &[PlantedBug::ForeignIntentResolved]);
 }
 
 #[test]
@@ -146,7 +149,7 @@ fn two_coordinators_of_one_transaction_agree() {
         ],
         ..DEFAULT_BOUNDS
     };
-    check(bounds, &[PlantedBug::AbortNotRecorded]);
+    assert_invariants_and_detect_bugs(bounds, &[PlantedBug::AbortNotRecorded]);
     // The first transaction has one item, so it commits without write intents.
     let bounds = ModelBounds {
         plans: &[
@@ -157,7 +160,7 @@ fn two_coordinators_of_one_transaction_agree() {
         writes: 1,
         ..DEFAULT_BOUNDS
     };
-    check(bounds, &[]);
+    assert_invariants_and_detect_bugs(bounds, &[]);
 }
 
 #[test]
@@ -170,7 +173,7 @@ fn transaction_is_not_decided_again_after_its_record_expires() {
         expires_dedup_records: true,
         ..DEFAULT_BOUNDS
     };
-    check(
+    assert_invariants_and_detect_bugs(
         bounds,
         &[PlantedBug::TransactionRecordExpiresEarly, PlantedBug::PausedCoordinatorCommits],
     );
@@ -185,5 +188,5 @@ fn read_only_transactions_see_consistent_snapshots() {
         ..DEFAULT_BOUNDS
     };
     let bugs = [PlantedBug::ReadOnlySkipsValidation, PlantedBug::ReadOnlyIgnoresIntents];
-    check(bounds, &bugs);
+    assert_invariants_and_detect_bugs(bounds, &bugs);
 }

@@ -22,8 +22,7 @@ use crate::transactions::{
     TransactionStep, participant,
 };
 
-/// The time at which all transactions start, and a time by which their deduplication records have
-/// expired, in microseconds.
+/// The time at which all transactions start, in microseconds.
 const START_US: u64 = 1_000_000_000_000;
 const AFTER_EXPIRY_US: u64 = 2 * START_US;
 pub const ITEM_COUNT: usize = 2;
@@ -47,8 +46,7 @@ pub struct ModelBounds {
     /// The transactions with their ids. A repeated id models a client retry with a second
     /// coordinator.
     pub plans: &'static [(u8, TransactionPlan)],
-    /// The maximum number of duplicated requests. The next four fields limit other events in the
-    /// same way.
+    /// The maximum number of duplicated requests.
     pub duplicates: u8,
     pub coordinator_crashes: u8,
     pub forced_aborts: u8,
@@ -111,8 +109,8 @@ pub struct State {
     /// Every past state of `expected_values`. A read-only transaction must return one of them.
     value_history: Vec<ItemValues>,
     pub slow_read: Option<SlowRead>,
-    committed: Vec<u8>,
-    rejected: Vec<u8>,
+    committed_txns: Vec<u8>,
+    rejected_txns: Vec<u8>,
     pub violation: Option<String>,
 }
 
@@ -191,8 +189,8 @@ impl State {
             value_history: vec![expected_values.clone()],
             expected_values,
             slow_read: None,
-            committed: Vec::new(),
-            rejected: Vec::new(),
+            committed_txns: Vec::new(),
+            rejected_txns: Vec::new(),
             violation: None,
         };
         for (coordinator_id, (txn_id, plan)) in budget.plans.iter().enumerate() {
@@ -255,10 +253,10 @@ impl State {
             if !self.value_history.contains(&observed) {
                 self.violation = Some(format!("the snapshot {observed:?} never existed"));
             }
-        } else if *is_committed && !self.committed.contains(&txn_id) {
+        } else if *is_committed && !self.committed_txns.contains(&txn_id) {
             self.violation = Some(format!("{txn_id} was acknowledged but is not committed"));
         } else if !is_committed {
-            self.rejected.push(txn_id);
+            self.rejected_txns.push(txn_id);
         }
     }
 
@@ -423,13 +421,13 @@ impl State {
     /// to commit.
     fn commit(&mut self, txn: &TransactionAttempt) {
         let txn_id = txn.digest as u8;
-        if self.committed.contains(&txn_id) {
-            // A second coordinator took the other commit path, and all its writes were
-            // deduplicated.
+        if self.committed_txns.contains(&txn_id) {
+            // Ignore a repeated commit: a second coordinator committed the same transaction, and
+            // all its writes were deduplicated.
             return;
         }
         let plans = self.budget.plans.iter();
-        let count = plans.clone().filter(|(other, _)| *other == txn_id).count();
+        let coordinator_count = plans.clone().filter(|(other, _)| *other == txn_id).count();
         let mut plans = plans.filter(|(other, _)| *other == txn_id);
         let (_, plan) = plans.next().expect("the transaction has a plan");
         match plan {
@@ -447,10 +445,10 @@ impl State {
             }
             TransactionPlan::ReadBoth => {}
         }
-        if count == 1 && self.rejected.contains(&txn_id) {
+        if coordinator_count == 1 && self.rejected_txns.contains(&txn_id) {
             self.violation = Some(format!("{txn_id} committed after it was rejected"));
         }
-        self.committed.push(txn_id);
+        self.committed_txns.push(txn_id);
     }
 
     pub fn apply_action(&mut self, action: &ModelAction) {
@@ -511,10 +509,10 @@ impl State {
         } else {
             self.execute_request(&query, false)
         };
-        if let Some(committed) =
+        if let Some(committed_txns) =
             response.and_then(|response| participant::commit_status(&txn, &response))
         {
-            let resolve = TransactionStep::ResolveIntent { txn, committed };
+            let resolve = TransactionStep::ResolveIntent { txn, committed: committed_txns };
             self.send(
                 None,
                 Arc::new(request(item, RequestKind::TransactionStep(Box::new(resolve)))),
@@ -546,21 +544,22 @@ impl State {
     /// Checks that the visible values match the committed history, and records the current values.
     fn check_invariants(&mut self) {
         for item in 0..ITEM_COUNT {
-            let observed = self.visible_value(self.row(item));
-            if observed != self.expected_values[item] && self.violation.is_none() {
+            let observed_value = self.visible_value(self.row(item));
+            if observed_value != self.expected_values[item] && self.violation.is_none() {
                 let expected_values = &self.expected_values[item];
-                self.violation =
-                    Some(format!("item {item} is {observed:?}, and should be {expected_values:?}"));
+                self.violation = Some(format!(
+                    "item {item} is {observed_value:?}, and should be {expected_values:?}"
+                ));
             }
         }
         if self.value_history.last() != Some(&self.expected_values) {
             self.value_history.push(self.expected_values.clone());
         }
-        let current = self.expected_values[0].clone();
+        let current_value = self.expected_values[0].clone();
         if let Some((_, values)) =
-            self.slow_read.as_mut().filter(|(_, values)| !values.contains(&current))
+            self.slow_read.as_mut().filter(|(_, values)| !values.contains(&current_value))
         {
-            values.push(current);
+            values.push(current_value);
         }
     }
 }

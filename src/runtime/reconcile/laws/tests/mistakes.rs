@@ -67,7 +67,7 @@ fn repo_path(path: &str) -> PathBuf {
 }
 
 impl BuggyModule {
-    fn module(&self) -> LawCheckFixture {
+    fn load_fixture(&self) -> LawCheckFixture {
         let path = format!("reconcilers/prebuilt/test/mistakes/{}.wasm", self.name);
         let bytes = fs::read(repo_path(&path)).expect("scripts/build-reconcilers.sh builds it");
         LawCheckFixture::new(&bytes, self.fuel)
@@ -101,7 +101,7 @@ impl BuggyModule {
 #[ignore = "full tier"]
 fn every_merge_bug_yields_small_reproducible_counterexample() {
     for buggy_module in &BUGGY_MODULES {
-        let module = buggy_module.module();
+        let module = buggy_module.load_fixture();
         for seed in SEEDS {
             let counterexample = buggy_module.find_counterexample(&module, seed, CASE_COUNT);
             let context = format!("{}, seed {seed}: {counterexample}", buggy_module.name);
@@ -137,7 +137,7 @@ out of date.
     let mut details = String::new();
     for buggy_module in &BUGGY_MODULES {
         let counterexample =
-            buggy_module.find_counterexample(&buggy_module.module(), SEEDS[0], CASE_COUNT);
+            buggy_module.find_counterexample(&buggy_module.load_fixture(), SEEDS[0], CASE_COUNT);
         let (title, explanation) = buggy_module.read_description();
         let name = buggy_module.name;
         let law = counterexample.law.name();
@@ -162,10 +162,10 @@ out of date.
 #[test]
 #[ignore = "full tier"]
 fn generated_page_is_up_to_date() {
-    let written = fs::read_to_string(repo_path("reconcilers/bad/README.md"))
+    let page_on_disk = fs::read_to_string(repo_path("reconcilers/bad/README.md"))
         .expect("reconcilers/bad/README.md");
     assert!(
-        written == render_page(),
+        page_on_disk == render_page(),
         "reconcilers/bad/README.md is stale: cargo test -p kinfold-reconcile -- --ignored write_the_page"
     );
 }

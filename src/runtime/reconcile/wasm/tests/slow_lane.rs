@@ -60,19 +60,19 @@ fn infinite_loop_does_not_block_other_modules() {
 fn full_slow_lane_does_not_block_fast_lane() {
     let workers = single_worker_pool();
     let modules: Vec<Vec<u8>> = (0..=MAX_SLOW_CALLS as u8).map(misbehaving_module_copy).collect();
-    let mut spinning = Vec::new();
+    let mut looping_call_receivers = Vec::new();
     for module in &modules {
         workers.sandbox().load(module).expect("a module");
-        spinning.push(submit_infinite_loop(&workers, module));
+        looping_call_receivers.push(submit_infinite_loop(&workers, module));
     }
-    // The last call is aborted, because the slow lane is full.
-    let last = spinning.pop().expect("five");
+    // The last call is aborted, because the slow lane (the threads for long-running calls) is full.
+    let last = looping_call_receivers.pop().expect("five");
     assert_eq!(last.recv(), Ok(ModuleResponse::Overloaded));
     assert_eq!(workers.slow_calls(), MAX_SLOW_CALLS as u64);
     assert_eq!(run_lww_merge(&workers), success("b"));
-    assert!(spinning.iter().all(|rx| rx.try_recv().is_err()));
+    assert!(looping_call_receivers.iter().all(|rx| rx.try_recv().is_err()));
     workers.close();
-    for rx in spinning {
+    for rx in looping_call_receivers {
         assert_eq!(rx.recv(), Ok(ModuleResponse::Overloaded));
     }
 }
@@ -88,13 +88,13 @@ fn recovered_module_returns_to_fast_lane() {
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
     sandbox.load(MISBEHAVING_MODULE).expect("a module");
     let workers = WorkerPool::start(sandbox).expect("a thread");
-    let spinning = submit_infinite_loop(&workers, MISBEHAVING_MODULE);
+    let looping_call_rx = submit_infinite_loop(&workers, MISBEHAVING_MODULE);
     // These requests queue behind the slow call. On a very busy host they may time out with
     // `Overloaded`.
     let responses = [(); 3].map(|()| run_misbehaving(&workers, "fine"));
     let allowed = [success("finex"), ModuleResponse::Overloaded];
     assert!(responses.iter().all(|reply| allowed.contains(reply)), "{responses:?}");
-    assert_eq!(spinning.try_recv(), Ok(failed("ran out of fuel (limit 300000000)")));
+    assert_eq!(looping_call_rx.try_recv(), Ok(failed("ran out of fuel (limit 300000000)")));
     // The slow-lane thread exits shortly after sending its last response.
     while workers.slow_calls() > 0 {
         thread::yield_now();

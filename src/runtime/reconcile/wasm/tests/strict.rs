@@ -5,10 +5,10 @@ use super::*;
 #[test]
 fn malformed_operation_is_distinguished_from_constraint_violation() {
     let (counter, pn_counter) = (built_in("counter"), built_in("pn-counter"));
-    // An extra custom section changes the digest, so the released binary runs. It does not export
-    // the `strict` interface.
+    // Append a custom section to change the digest, so that the sandbox runs the originally
+    // released `pn-counter` binary, which does not export the `strict` interface.
     let legacy_counter = [pn_counter, &[0, 2, 1, b'x']].concat();
-    let workers = workers(&[counter, pn_counter, &legacy_counter]);
+    let workers = start_worker_pool(&[counter, pn_counter, &legacy_counter]);
     let stock = operation(r#"{"set":2,"min":0}"#, 1);
     let (stock, view) = apply_operation(&workers, counter, vec![], stock);
     assert_eq!(&view.body[..], b"2");
@@ -20,7 +20,7 @@ fn malformed_operation_is_distinguished_from_constraint_violation() {
             other => panic!("{text}: {other:?}"),
         }
     };
-    let stock = || vec![state(&stock, 1, 1)];
+    let stock = || vec![state_sibling(&stock, 1, 1)];
     assert!(!is_malformed(counter, stock(), r#"{"add":-3}"#));
     assert!(is_malformed(counter, stock(), r#"{"add":"one"}"#));
     assert!(is_malformed(pn_counter, vec![], r#"{"add":"one"}"#));

@@ -25,11 +25,11 @@ pub fn archive_store(dir: &Path, name: &str) -> Result<PathBuf, OpenError> {
         repair::mark_suspect(dir, file_index).map_err(io_error)?;
     }
     let strict_dir = strict::store_dir(dir);
-    let has_strict = strict_dir.exists();
-    if has_strict {
+    let has_strict_store = strict_dir.exists();
+    if has_strict_store {
         fs::rename(&strict_dir, strict::store_dir(&archive_dir)).map_err(io_error)?;
-        // Leave a placeholder: while file 0 is in place, opening the store requires the strict
-        // store's directory.
+        // Recreate the strict-table directory as a placeholder: if archiving crashes before
+        // database file 0 is moved, reopening the store requires that directory.
         fs::create_dir(&strict_dir).map_err(io_error)?;
         repair::mark_suspect(&strict_dir, 0).map_err(io_error)?;
     }
@@ -37,7 +37,7 @@ pub fn archive_store(dir: &Path, name: &str) -> Result<PathBuf, OpenError> {
         // Move the WAL first: a database without its WAL would lack the latest commits.
         move_database_files(&file::path(dir, file_index), ["-wal", "-shm", ""], &archive_dir)?;
     }
-    if has_strict {
+    if has_strict_store {
         fs::remove_dir_all(&strict_dir).map_err(io_error)?;
     }
     for directory in [archive_dir.as_path(), dir] {
@@ -74,7 +74,8 @@ pub fn archive_strict_store(dir: &Path, name: &str) -> Result<Option<PathBuf>, O
     }
     let archive_dir = create_archive_dir(dir, name)?;
     repair::mark_suspect(&strict_dir, 0).map_err(|error| OpenError::io(&strict_dir, error))?;
-    // Move the database first: WAL and shared-memory files without it are recognized as leftovers.
+    // Move the database file first: after a crash, orphaned WAL and shared-memory files are
+    // recognized as leftovers.
     move_database_files(&path, ["", "-wal", "-shm"], &archive_dir)?;
     for directory in [archive_dir.as_path(), &strict_dir, dir] {
         sync_dir(directory).map_err(|error| OpenError::io(directory, error))?;

@@ -21,20 +21,20 @@ pub fn has_disk_full_marker(dir: &Path) -> bool {
     dir.join(MARKER_FILE_NAME).exists()
 }
 
-/// Wraps the callback of a metadata write, so that the disk-full marker is updated first. Only a
-/// successful lease write removes the marker, because peers check the lease, which stays stale
-/// briefly after space is freed.
-pub fn track_disk_full(dir: &Path, name: &str, done: ReplyCallback) -> ReplyCallback {
+/// Wraps the callback of a metadata write to maintain the disk-full marker file. The marker is
+/// created when a write fails on a full disk. It is removed only when the node's lease record is
+/// stored again, because until then the stale lease makes the node look restored from a backup.
+pub fn track_disk_full(dir: &Path, name: &str, callback: ReplyCallback) -> ReplyCallback {
     let (marker, is_lease) = (dir.join(MARKER_FILE_NAME), name == LEASE_RECORD);
     Box::new(move |reply: StoreResult| {
-        // Ignoring errors is safe: without the marker, the node is treated as restored from a
-        // backup.
+        // Ignore errors in updating the marker file. Without the marker, the node is treated as
+        // restored from a backup, which is safe.
         let _ignored = match &reply {
             Ok(_) if is_lease => fs::remove_file(marker),
             Err(StoreError::Full) => fs::write(marker, ""),
             _ => Ok(()),
         };
-        done(reply);
+        callback(reply);
     })
 }
 

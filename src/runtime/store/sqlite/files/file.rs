@@ -309,7 +309,7 @@ pub fn create_schema(connection: &Connection, properties: &[(&str, u64)]) -> rus
 /// in the transaction that first writes data they cannot read.
 pub fn raise_schema_version(connection: &Connection, version: i64) -> rusqlite::Result<()> {
     match self::schema_version(connection)? {
-        current if current >= version => Ok(()),
+        current_version if current_version >= version => Ok(()),
         _ => connection.pragma_update(None, "user_version", version),
     }
 }
@@ -383,10 +383,10 @@ pub fn checkpoint_with_timeout(
 
 /// Converts a SQLite error to a [`StoreError`].
 pub fn to_store_error(error: &rusqlite::Error) -> StoreError {
-    // The WAL index (`-shm` file) grows with the WAL. SQLite reports a full disk as an I/O error in
-    // that case.
-    let extended = error.sqlite_error().map(|error| error.extended_code);
-    if extended == Some(ffi::SQLITE_IOERR_SHMSIZE) {
+    // Report a failure to grow the WAL index (`-shm` file) as a full disk. SQLite classifies it as
+    // an I/O error.
+    let extended_code = error.sqlite_error().map(|error| error.extended_code);
+    if extended_code == Some(ffi::SQLITE_IOERR_SHMSIZE) {
         return StoreError::Full;
     }
     match error.sqlite_error_code() {
@@ -394,7 +394,7 @@ pub fn to_store_error(error: &rusqlite::Error) -> StoreError {
         Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
             StoreError::Corrupt(error.to_string())
         }
-        // Safe to retry: nothing was modified if SQLite could not acquire a lock.
+        // Report lock contention as overload, so that the caller retries. Nothing was modified.
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => StoreError::Overloaded,
         _ => StoreError::Io(error.to_string()),
     }

@@ -201,7 +201,8 @@ pub fn open_files(options: &StoreOptions) -> Result<OpenedFiles, OpenError> {
     for file in 0..file_count.unwrap_or(0) {
         file_status.push(repair::inspect_file(options, file)?);
     }
-    // A single empty file means that store creation was interrupted at the very start.
+    // Create a new store if there are no files, or only one empty file left by an interrupted
+    // creation.
     if matches!(file_status[..], [] | [FileStatus::Empty]) {
         create_first_file(options)?;
         file_status = vec![repair::inspect_file(options, 0)?];
@@ -209,9 +210,9 @@ pub fn open_files(options: &StoreOptions) -> Result<OpenedFiles, OpenError> {
     let manifest = read_manifest(options, &file_status)?;
     file_status.resize_with(manifest.file_count as usize, || FileStatus::Missing);
     check_file_identities(dir, &manifest, &file_status)?;
-    let (lost_commits, to_replace) = assess_data_loss(dir, &manifest, &file_status)?;
-    if lost_commits || !to_replace.is_empty() {
-        replace_files(options, &mut file_status, &to_replace)?;
+    let (lost_commits, files_to_replace) = assess_data_loss(dir, &manifest, &file_status)?;
+    if lost_commits || !files_to_replace.is_empty() {
+        replace_files(options, &mut file_status, &files_to_replace)?;
     }
     let mut files = Vec::new();
     for (file_status, file) in file_status.into_iter().zip(0u32..) {
@@ -225,12 +226,12 @@ pub fn open_files(options: &StoreOptions) -> Result<OpenedFiles, OpenError> {
         ];
         // Store-wide properties are stored only in file 0.
         let properties = if file == 0 { &properties } else { &properties[..3] };
-        let (connection, loaded) = match file_status {
+        let (connection, index_state) = match file_status {
             FileStatus::Intact { connection, unindexed_rows, .. } => (connection, *unindexed_rows),
             _ => {
                 let connection = create_file(dir, file, options.max_file_bytes, properties)?;
-                let bounds = UnindexedLimits { max_rows: options.max_unindexed_rows };
-                (connection, RecoveredIndexState::empty(bounds))
+                let limits = UnindexedLimits { max_rows: options.max_unindexed_rows };
+                (connection, RecoveredIndexState::empty(limits))
             }
         };
         // Backfill the file count. Earlier releases stored it only in file 0, so it was lost with
@@ -240,7 +241,7 @@ pub fn open_files(options: &StoreOptions) -> Result<OpenedFiles, OpenError> {
             file::set_property(&connection, "files", u64::from(manifest.file_count))
                 .map_err(sqlite_error)?;
         }
-        files.push((connection, loaded));
+        files.push((connection, index_state));
     }
     let first_file = file::path(dir, 0);
     let sqlite_error = |source| OpenError::sqlite_error(&first_file, source);
@@ -258,12 +259,12 @@ fn assess_data_loss(
     file_status: &[FileStatus],
 ) -> Result<(bool, Vec<(u32, String)>), OpenError> {
     let mut any_lost_commits = false;
-    let mut to_replace = Vec::new();
+    let mut files_to_replace = Vec::new();
     for (file_status, file) in file_status.iter().zip(0u32..) {
         let reason = match file_status {
             FileStatus::Intact { lost_commits, .. } => {
-                // Without fsync, lost commits are expected, and anti-entropy restores them from
-                // peers.
+                // Ignore lost commits if the store ran without fsync: such losses are expected, and
+                // anti-entropy restores the data from peers.
                 any_lost_commits |= *lost_commits && manifest.state != state::OPEN_WITHOUT_FSYNC;
                 continue;
             }
@@ -280,9 +281,9 @@ fn assess_data_loss(
             FileStatus::Empty => "the file is empty".to_owned(),
             FileStatus::Corrupt(reason) => reason.clone(),
         };
-        to_replace.push((file, reason));
+        files_to_replace.push((file, reason));
     }
-    Ok((any_lost_commits, to_replace))
+    Ok((any_lost_commits, files_to_replace))
 }
 
 /// The store's id, file count and lifecycle state, as recorded in its database files.
@@ -295,14 +296,14 @@ struct StoreManifest {
 
 /// Starts creating a new store by creating database file 0.
 fn create_first_file(options: &StoreOptions) -> Result<(), OpenError> {
-    let files = options.file_count.unwrap_or_else(default_file_count);
-    if !(1..=MAX_FILES).contains(&files) {
-        return Err(OpenError::InvalidFileCount(files));
+    let file_count = options.file_count.unwrap_or_else(default_file_count);
+    if !(1..=MAX_FILES).contains(&file_count) {
+        return Err(OpenError::InvalidFileCount(file_count));
     }
     let properties = [
         ("store", options.fresh_incarnation),
         ("file", 0),
-        ("files", u64::from(files)),
+        ("files", u64::from(file_count)),
         ("incarnation", options.fresh_incarnation),
         ("state", state::CREATING),
     ];
@@ -316,8 +317,8 @@ fn create_file(
     properties: &[(&str, u64)],
 ) -> Result<Database, OpenError> {
     let path = file::path(dir, file);
-    let (connection, kind) = file::open_writer(&path, max_bytes)?;
-    assert!(matches!(kind, SchemaStatus::Empty), "a new database file must be empty");
+    let (connection, schema_status) = file::open_writer(&path, max_bytes)?;
+    assert!(matches!(schema_status, SchemaStatus::Empty), "a new database file must be empty");
     file::create_schema(&connection, properties)
         .map_err(|source| OpenError::sqlite_error(&path, source))?;
     Ok(connection)
@@ -345,7 +346,7 @@ fn read_manifest(
         let property = file::get_property(connection, name);
         property.map_err(|source| OpenError::sqlite_error(&path, source))
     };
-    let wrong_store = || OpenError::WrongStore { path: path.clone() };
+    let wrong_store_error = || OpenError::WrongStore { path: path.clone() };
     let store_id =
         property("store")?.ok_or_else(|| OpenError::NotKinfoldDatabase { path: path.clone() })?;
     let file_count = match property("files")? {
@@ -353,16 +354,16 @@ fn read_manifest(
         files => files
             .and_then(|files| u32::try_from(files).ok())
             .filter(|files| (1..=MAX_FILES).contains(files))
-            .ok_or_else(wrong_store)?,
+            .ok_or_else(wrong_store_error)?,
     };
-    if options.file_count.is_some_and(|configured| configured != file_count) {
+    if options.file_count.is_some_and(|configured_count| configured_count != file_count) {
         tracing::warn!(
             files = file_count,
             "ignoring the configured file count: it is fixed at creation"
         );
     }
     let state = match file {
-        0 => property("state")?.ok_or_else(wrong_store)?,
+        0 => property("state")?.ok_or_else(wrong_store_error)?,
         _ => state::OPEN_WITH_FSYNC,
     };
     Ok(StoreManifest { store_id, file_count, state })
@@ -397,10 +398,10 @@ fn check_file_identities(
 fn replace_files(
     options: &StoreOptions,
     file_status: &mut [FileStatus],
-    to_replace: &[(u32, String)],
+    files_to_replace: &[(u32, String)],
 ) -> Result<(), OpenError> {
     let dir = &options.data_dir;
-    for (file, _) in to_replace {
+    for (file, _) in files_to_replace {
         repair::mark_suspect(dir, *file).map_err(|source| OpenError::io(dir, source))?;
     }
     if let Some(first_file) = file_status[0].connection() {
@@ -413,7 +414,7 @@ fn replace_files(
         renew_incarnation()
             .map_err(|source| OpenError::sqlite_error(&file::path(dir, 0), source))?;
     }
-    for (file, reason) in to_replace {
+    for (file, reason) in files_to_replace {
         file_status[*file as usize] = FileStatus::Missing;
         repair::quarantine_file(dir, *file, options.fresh_incarnation, reason)?;
     }
@@ -433,12 +434,12 @@ pub const REBUILT_PROPERTY: (&str, u64) = ("replaced", 0);
 /// incarnation.
 pub fn record_startup(first_file: &Connection, options: &StoreOptions) -> rusqlite::Result<u64> {
     let transaction = first_file.unchecked_transaction()?;
-    let recorded = file::get_property(first_file, "incarnation")?;
+    let stored_incarnation = file::get_property(first_file, "incarnation")?;
     // Commits may be lost if the previous run did not fsync and did not shut down cleanly. The
     // current durability setting is irrelevant.
     let may_have_lost_commits =
         file::get_property(first_file, "state")? == Some(state::OPEN_WITHOUT_FSYNC);
-    let incarnation = match recorded {
+    let incarnation = match stored_incarnation {
         Some(incarnation) if !may_have_lost_commits => incarnation,
         _ => options.fresh_incarnation,
     };

@@ -25,8 +25,9 @@ pub fn evict(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    // The first fsync may report a writeback error that predates this process. The affected pages
-    // are evicted below, and a disk that is still faulty fails the retry.
+    // Retry a failed fsync once, because the first call may report a writeback error from before
+    // this process started. The affected pages are evicted below, and a disk that is still faulty
+    // fails the retry.
     if let Err(error) = file.sync_all() {
         tracing::warn!(path = %path.display(), %error, "fsync failed: part of this file may not be on disk");
         file.sync_all()?;

@@ -25,6 +25,7 @@ const URI_ESCAPE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').re
 /// unreadable.
 ///
 /// # Errors
+///
 /// Fails if another process has the store open.
 pub fn peek_metadata(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>, OpenError> {
     let lock = File::open(dir.join("lock"));
@@ -80,8 +81,8 @@ fn read_metadata(
         }
         connection
     } else {
-        let encoded = percent_encode(path.as_os_str().as_bytes(), URI_ESCAPE_SET);
-        let uri = format!("file:{encoded}?immutable=1");
+        let encoded_path = percent_encode(path.as_os_str().as_bytes(), URI_ESCAPE_SET);
+        let uri = format!("file:{encoded_path}?immutable=1");
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY
             | OpenFlags::SQLITE_OPEN_URI
             | OpenFlags::SQLITE_OPEN_NO_MUTEX;

@@ -18,8 +18,8 @@ use kinfold_base::shared_file::SharedFile;
 use super::file;
 use crate::sqlite::SharedState;
 
-/// Total prefetch limit: about half a million 900-byte rows, which fits in the memory of any
-/// machine that serves that many.
+/// Maximum total bytes prefetched at startup. This is about half a million 900-byte rows, and a
+/// host that serves that many rows has the memory to cache them.
 const MAX_PREFETCH_BYTES: u64 = 512 << 20;
 /// Size of one prefetch request.
 const CHUNK_BYTES: u64 = 4 << 20;
@@ -43,7 +43,7 @@ pub fn read_ahead(dir: &Path, file_count: u32, store: Weak<SharedState>) {
         return;
     }
     let thread = thread::Builder::new().name("store-ahead".into());
-    let spawned = thread.spawn(move || {
+    let spawn_result = thread.spawn(move || {
         for (file, offset) in chunks {
             if store.strong_count() == 0 || !prefetch_chunk(&descriptors[file], offset) {
                 return;
@@ -51,7 +51,7 @@ pub fn read_ahead(dir: &Path, file_count: u32, store: Weak<SharedState>) {
             thread::sleep(CHUNK_INTERVAL);
         }
     });
-    if let Err(error) = spawned {
+    if let Err(error) = spawn_result {
         tracing::debug!(%error, "failed to spawn the prefetch thread");
     }
 }
@@ -59,17 +59,20 @@ pub fn read_ahead(dir: &Path, file_count: u32, store: Weak<SharedState>) {
 /// Returns the (file, offset) of each chunk in prefetch order: round-robin over the files, last
 /// chunk first.
 fn plan_chunks(lengths: Vec<u64>) -> Vec<(usize, u64)> {
-    let mut remaining: Vec<u64> = lengths.iter().map(|bytes| bytes.div_ceil(CHUNK_BYTES)).collect();
+    let mut remaining_chunks: Vec<u64> =
+        lengths.iter().map(|bytes| bytes.div_ceil(CHUNK_BYTES)).collect();
     let mut chunks = Vec::new();
-    while remaining.iter().any(|remaining| *remaining > 0) {
-        for (file, remaining) in
-            remaining.iter_mut().enumerate().filter(|(_, remaining)| **remaining > 0)
+    while remaining_chunks.iter().any(|remaining_chunks| *remaining_chunks > 0) {
+        for (file, remaining_chunks) in remaining_chunks
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, remaining_chunks)| **remaining_chunks > 0)
         {
             if chunks.len() as u64 == MAX_PREFETCH_BYTES / CHUNK_BYTES {
                 return chunks;
             }
-            *remaining -= 1;
-            chunks.push((file, *remaining * CHUNK_BYTES));
+            *remaining_chunks -= 1;
+            chunks.push((file, *remaining_chunks * CHUNK_BYTES));
         }
     }
     chunks
@@ -100,8 +103,8 @@ mod tests {
             plan_chunks(vec![2 * chunk, 0, 3 * chunk + 5]),
             [(0, chunk), (2, 3 * chunk), (0, 0), (2, 2 * chunk), (2, chunk), (2, 0)]
         );
-        let large = plan_chunks(vec![1 << 40, 1 << 40]);
-        assert_eq!(large.len() as u64 * chunk, MAX_PREFETCH_BYTES);
-        assert!(large.contains(&(1, (1 << 40) - chunk)));
+        let large_file_chunks = plan_chunks(vec![1 << 40, 1 << 40]);
+        assert_eq!(large_file_chunks.len() as u64 * chunk, MAX_PREFETCH_BYTES);
+        assert!(large_file_chunks.contains(&(1, (1 << 40) - chunk)));
     }
 }

@@ -86,8 +86,9 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
         Err(error) => return Err(io_error(error)),
     }
     let wal_path = with_suffix(&path, "-wal");
-    // A non-empty WAL means an unclean shutdown, so cached pages may not be on disk. Any pages
-    // missing from the database file are still in the WAL and will be checkpointed again.
+    // After an unclean shutdown (non-empty WAL), evict the files from the OS page cache, which may
+    // hold pages that never reached the disk. Pages missing from the database file are still in the
+    // WAL and will be checkpointed again.
     if fs::metadata(&wal_path).is_ok_and(|wal_path| wal_path.len() > 0) {
         for file_path in [&path, &wal_path] {
             page_cache::evict(file_path).map_err(|source| OpenError::io(file_path, source))?;
@@ -107,14 +108,14 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
         );
     }
     let lost_commits = wal_corruption.is_some();
-    let (connection, kind) = match file::open_writer(&path, options.max_file_bytes) {
+    let (connection, schema_status) = match file::open_writer(&path, options.max_file_bytes) {
         Ok(opened) => opened,
         Err(OpenError::Sqlite { source, .. }) if is_corruption(&source) => {
             return Ok(FileStatus::Corrupt(source.to_string()));
         }
         Err(error) => return Err(error),
     };
-    if let SchemaStatus::Empty = kind {
+    if let SchemaStatus::Empty = schema_status {
         return Ok(FileStatus::Empty);
     }
     let is_suspect = lost_commits || file::suspect_marker_path(dir, file).exists();
@@ -125,8 +126,8 @@ pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, Ope
                 return Ok(Err(FileCorruption::IntegrityCheck(corruption)));
             }
         }
-        let bounds = UnindexedLimits { max_rows: options.max_unindexed_rows };
-        unindexed::load(&connection, bounds)
+        let limits = UnindexedLimits { max_rows: options.max_unindexed_rows };
+        unindexed::load(&connection, limits)
     };
     match check_and_load() {
         Ok(Ok(unindexed_rows)) => Ok(FileStatus::Intact {
@@ -171,10 +172,10 @@ fn check_integrity(connection: &Connection) -> rusqlite::Result<Option<String>> 
 /// there are none.
 pub fn file_count_from_names(dir: &Path) -> Option<u32> {
     let files = (0..MAX_FILES).rev();
-    let mut existing = files.filter(|file| {
+    let mut existing_files = files.filter(|file| {
         file::path(dir, *file).exists() || file::suspect_marker_path(dir, *file).exists()
     });
-    existing.next().map(|last| last + 1)
+    existing_files.next().map(|last_index| last_index + 1)
 }
 
 /// Durably marks a database file for an integrity check at the next startup.
@@ -206,8 +207,8 @@ pub fn quarantine_file(
 ) -> Result<(), OpenError> {
     let path = file::path(dir, file);
     let quarantine_path = with_suffix(&path, &quarantine_suffix(incarnation));
-    // Rename the database first: WAL and shared-memory files without it are recognized as
-    // leftovers.
+    // Rename the database file first: after a crash, orphaned WAL and shared-memory files are
+    // recognized as leftovers.
     for (from, to) in database_paths(&path).iter().zip(database_paths(&quarantine_path)) {
         match fs::rename(from, to) {
             Ok(()) => {}

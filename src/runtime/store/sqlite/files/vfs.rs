@@ -123,8 +123,8 @@ impl VfsShim {
         io_methods.expect("I/O methods are initialized when a file is opened").base
     }
 
-    /// Returns the shim's I/O methods that wrap `base`, or `None` if `base` is incomplete or
-    /// differs from the table first wrapped.
+    /// Returns the shim's I/O method table that wraps `base`. Returns `None` if `base` lacks
+    /// required methods or is not the table passed on the first call.
     fn shim_methods(
         &'static self,
         base: &'static ffi::sqlite3_io_methods,

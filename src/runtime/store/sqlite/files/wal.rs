@@ -81,7 +81,8 @@ fn find_corruption_in(mut wal: impl Read) -> io::Result<Option<&'static str>> {
     let mut frame = vec![0; FRAME_HEADER_BYTES + page_bytes];
     // Each frame's checksum is seeded with the checksum stored in the previous frame.
     let mut stored_checksum = read_checksum(&header, 24);
-    // `None` until a corrupt frame is seen, then whether that frame's transaction has ended.
+    // Whether the transaction that contains the first corrupt frame has ended. `None` while no
+    // corrupt frame has been found.
     let mut corrupt_transaction_ended: Option<bool> = None;
     while try_read_exact(&mut wal, &mut frame)? {
         let (frame_header, page) = frame.split_at(FRAME_HEADER_BYTES);
@@ -197,8 +198,8 @@ mod tests {
     #[test]
     fn torn_last_transaction_is_not_corruption() {
         let (_dir, wal) = sample_wal();
-        let last = current_frame_count(&wal) - 1;
-        for frame in last - 1..=last {
+        let last_frame = current_frame_count(&wal) - 1;
+        for frame in last_frame - 1..=last_frame {
             let mut wal = wal.clone();
             let offset = HEADER_BYTES + frame * FRAME_BYTES;
             wal[offset..offset + FRAME_BYTES].fill(0);

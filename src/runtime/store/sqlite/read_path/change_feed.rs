@@ -28,7 +28,7 @@ pub struct ChangeFeedReader<'r> {
     connections: &'r [Database],
     shared: &'r SharedState,
     request: &'r ChangeLogRead,
-    class: ReplicationFactor,
+    replication_factor: ReplicationFactor,
     rows: Vec<ChangedRow>,
     bytes: usize,
     scanned_count: usize,
@@ -40,13 +40,13 @@ impl<'r> ChangeFeedReader<'r> {
         connections: &'r [Database],
         shared: &'r SharedState,
         request: &'r ChangeLogRead,
-        class: ReplicationFactor,
+        replication_factor: ReplicationFactor,
     ) -> Self {
         ChangeFeedReader {
             connections,
             shared,
             request,
-            class,
+            replication_factor,
             rows: Vec::new(),
             bytes: 0,
             scanned_count: 0,
@@ -57,15 +57,16 @@ impl<'r> ChangeFeedReader<'r> {
     /// longer retained.
     pub fn read(mut self, max_bytes: usize) -> Result<Option<ChangeBatch>, StoreError> {
         let file_count = self.connections.len();
-        // Load the head sequence numbers before opening the snapshots, so that the snapshots
-        // include all changes up to them.
+        // Load each file's last change sequence number before opening the read snapshots, so that
+        // the snapshots include all changes up to those numbers.
         let last_sequence = self.shared.last_change_sequences.iter();
-        let heads: Vec<u64> =
+        let head_sequences: Vec<u64> =
             last_sequence.map(|last_sequence| last_sequence.load(Ordering::SeqCst)).collect();
         let log_id = self.shared.incarnation.load(Ordering::SeqCst);
         let mut sequences = Vec::with_capacity(file_count);
         for (connection, file) in self.connections.iter().zip(0..) {
-            let start = self.start_sequence(connection, file, heads[file as usize], log_id);
+            let start =
+                self.start_sequence(connection, file, head_sequences[file as usize], log_id);
             match start.map_err(|error| self.shared.handle_sqlite_error(file, &error))? {
                 Some(start) => sequences.push(start),
                 None => return Ok(None),
@@ -81,7 +82,7 @@ impl<'r> ChangeFeedReader<'r> {
                 done = false;
                 break;
             }
-            *sequence = (*sequence).max(heads[file as usize]);
+            *sequence = (*sequence).max(head_sequences[file as usize]);
         }
         Ok(Some(ChangeBatch {
             rows: self.rows,
@@ -96,7 +97,7 @@ impl<'r> ChangeFeedReader<'r> {
         &self,
         connection: &Connection,
         file: u32,
-        head: u64,
+        head_sequence: u64,
         log_id: u64,
     ) -> rusqlite::Result<Option<u64>> {
         let _snapshot = connection.unchecked_transaction()?;
@@ -107,7 +108,7 @@ impl<'r> ChangeFeedReader<'r> {
         };
         let truncated_through = truncated_through.cast_unsigned();
         let cursor = match &self.request.start {
-            ChangeLogStart::Now => return Ok(Some(head)),
+            ChangeLogStart::Now => return Ok(Some(head_sequence)),
             ChangeLogStart::Start => return Ok(Some(truncated_through)),
             ChangeLogStart::After(cursor) => cursor,
         };
@@ -121,19 +122,19 @@ impl<'r> ChangeFeedReader<'r> {
             {
                 Some(sequence).filter(|sequence| *sequence >= truncated_through)
             } else {
-                let translated =
+                let local_sequence =
                     self.translate_sequence(connection, partition, cursor.log_id, sequence)?;
                 let covers_feed_start = since_us.cast_unsigned() <= self.request.subscribed_at_us;
                 let can_replay_all = covers_feed_start && self.request.is_within_retention;
                 let replay_start = can_replay_all.then_some(truncated_through);
-                translated.filter(|sequence| *sequence >= truncated_through).or(replay_start)
+                local_sequence.filter(|sequence| *sequence >= truncated_through).or(replay_start)
             };
             let Some(sequence) = sequence else {
                 return Ok(None);
             };
             start = Some(start.map_or(sequence, |min: u64| min.min(sequence)));
         }
-        Ok(Some(start.unwrap_or(head)))
+        Ok(Some(start.unwrap_or(head_sequence)))
     }
 
     /// Translates a position in another replica's change log to a local one. Uses the latest point
@@ -146,25 +147,30 @@ impl<'r> ChangeFeedReader<'r> {
         log_id: u64,
         sequence: u64,
     ) -> rusqlite::Result<Option<u64>> {
-        let translated = connection
+        let local_sequence = connection
             .prepare_cached(
                 "SELECT mine FROM agreed
                  WHERE partition = ?1 AND class = ?2 AND log = ?3 AND theirs <= ?4
                  ORDER BY theirs DESC LIMIT 1",
             )?
             .query_row(
-                (partition.0, self.class, log_id.cast_signed(), sequence.cast_signed()),
+                (
+                    partition.0,
+                    self.replication_factor,
+                    log_id.cast_signed(),
+                    sequence.cast_signed(),
+                ),
                 |row| row.get::<_, i64>(0),
             )
             .optional()?;
-        Ok(translated.map(i64::cast_unsigned))
+        Ok(local_sequence.map(i64::cast_unsigned))
     }
 
     /// Returns whether the item's row exists but is not in the on-disk key index yet.
     fn is_unindexed(&self, partition: Partition, key: &ItemKey) -> bool {
         let file = file_for_partition(partition, self.connections.len());
-        let unindexed = &self.shared.unindexed[file as usize];
-        unindexed.row_id(partition, key).is_some()
+        let unindexed_rows = &self.shared.unindexed_rows[file as usize];
+        unindexed_rows.row_id(partition, key).is_some()
     }
 
     /// Reads a file's changes after `sequence` and advances it. Returns false if the page filled up
@@ -203,23 +209,24 @@ impl<'r> ChangeFeedReader<'r> {
                 continue;
             }
             let logged_hash: i64 = change.get(2)?;
-            let decoded = match change.get_ref(4)?.as_blob_or_null()? {
-                // The item was rewritten under a new row id, so a later change record covers it.
+            let decode_result = match change.get_ref(4)?.as_blob_or_null()? {
+                // Skip this change: the item was rewritten under a new row id, so a later change
+                // record reports the item.
                 None if self.is_unindexed(partition, &key)
                     || index_lookup.exists((partition.0, key.as_bytes()))? =>
                 {
                     continue;
                 }
-                // The item was deleted and its tombstone has been purged.
+                // Report an empty state: the item was deleted and its tombstone has been purged.
                 None => Ok((StateHash::EMPTY, SiblingSet::new())),
                 Some(bytes) => match row::state_hash(&key, bytes) {
-                    // This change was superseded, so a later change record covers the item.
+                    // Skip this superseded change: a later change record reports the item.
                     Ok(state) if hash_prefix(state) != logged_hash => continue,
                     Ok(state) => row::decode(&key, bytes).map(|row| (state, row.set)),
                     Err(corruption) => Err(corruption),
                 },
             };
-            match decoded {
+            match decode_result {
                 Ok((state, set)) => {
                     self.bytes += set.max_encoded_bytes();
                     self.rows.push(ChangedRow { key, state, set });

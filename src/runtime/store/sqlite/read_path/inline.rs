@@ -32,10 +32,11 @@ const CACHE_KIB: i64 = 8 * 1024;
 /// A read slower than this is assumed to have blocked on the disk. Even a large cached row takes a
 /// tenth of this time.
 const SLOW_READ_THRESHOLD_US: u64 = 250;
-/// Penalty added by a slow read; a fast read subtracts 1. The penalty grows if more than about one
-/// read in this many is slow.
+/// Points that a slow read adds to the circuit breaker's penalty score; a fast read subtracts 1.
+/// The score therefore grows when more than about 1 in 16 reads is slow.
 const SLOW_READ_PENALTY: u32 = 16;
-/// Accumulated penalty at which reads are diverted to the reader threads.
+/// The slow-read penalty score at which the circuit breaker diverts reads from the calling thread
+/// to the reader threads.
 const PENALTY_THRESHOLD: u32 = 64;
 /// Number of reads diverted to the reader threads before inline reads are tried again.
 const COOLDOWN_READS: u32 = 2_000;
@@ -50,12 +51,12 @@ struct SlowReadBreaker {
 impl SlowReadBreaker {
     /// Returns whether the next read may run inline. Otherwise counts it toward the cooldown.
     fn allows_inline_read(&self) -> bool {
-        let remaining = self.cooldown_reads.load(Ordering::Relaxed);
-        if remaining == 0 {
+        let remaining_reads = self.cooldown_reads.load(Ordering::Relaxed);
+        if remaining_reads == 0 {
             return true;
         }
         // This decrement is racy, but a lost update only changes the cooldown by one read.
-        self.cooldown_reads.store(remaining - 1, Ordering::Relaxed);
+        self.cooldown_reads.store(remaining_reads - 1, Ordering::Relaxed);
         false
     }
 
@@ -90,7 +91,8 @@ impl Reader {
     }
 
     fn release_snapshot(&mut self) -> rusqlite::Result<()> {
-        // An earlier error may already have rolled back the read transaction.
+        // Commit only if the read transaction is still open: an earlier error may have rolled it
+        // back.
         match self.snapshot_epoch.take() {
             Some(_) if !self.connection.is_autocommit() => self.execute("COMMIT"),
             _ => Ok(()),
@@ -131,7 +133,7 @@ pub struct SnapshotEpoch {
 /// Connection pool for reads that run on the calling thread.
 pub struct InlineReaders {
     shared: Arc<SharedState>,
-    /// One snapshot epoch per database file.
+    /// Per database file: the commit counter that tells readers when their snapshots are stale.
     epochs: Vec<SnapshotEpoch>,
     /// Each slot holds one reader per database file, or `None` once the store is closed.
     slots: Vec<Mutex<Option<Vec<Reader>>>>,
@@ -189,15 +191,17 @@ impl InlineReaders {
         (group, key): (Partition, &ItemKey),
         request_id: Option<StrictRequestId>,
     ) -> Option<StoreResult> {
-        // Fast path for inserts: if the in-memory filters rule out both the key and the request id,
-        // skip SQLite, whose cache is cold after each commit. Plain reads (no request id) usually
-        // find their item, so they skip this check.
-        let unindexed =
-            &self.shared.unindexed[file_for_partition(group, self.epochs.len()) as usize];
-        let is_new =
-            || unindexed.row_id(group, key).is_none() && unindexed.is_absent_from_index(group, key);
+        // Fast path for inserts: if the in-memory filters show that neither the item key nor the
+        // request id is stored, skip SQLite, whose cache is cold after each commit. Plain reads
+        // have no request id and bypass this check, since they usually find their item.
+        let unindexed_rows =
+            &self.shared.unindexed_rows[file_for_partition(group, self.epochs.len()) as usize];
+        let is_new_item = || {
+            unindexed_rows.row_id(group, key).is_none()
+                && unindexed_rows.is_absent_from_index(group, key)
+        };
         if request_id.is_some_and(|request_id| {
-            is_new() && self.shared.dedup_table.is_new_request(group, request_id)
+            is_new_item() && self.shared.dedup_table.is_new_request(group, request_id)
         }) {
             let (item, dedup_record) = (None, None);
             return Some(Ok(StoreReply::Strict(StrictStoreReply::Item { item, dedup_record })));
@@ -228,9 +232,9 @@ impl InlineReaders {
             let file = file_for_partition(partition, readers.len());
             let reader = &mut readers[file as usize];
             let stopwatch = Stopwatch::start();
-            // Check the unindexed rows before opening the snapshot, or a row being indexed
-            // concurrently could be missed.
-            let unindexed_row_id = self.shared.unindexed[file as usize].row_id(partition, key);
+            // Look up the item among the rows not yet in the key index before opening the snapshot.
+            // In the reverse order, a row that is being indexed concurrently could be missed.
+            let unindexed_row_id = self.shared.unindexed_rows[file as usize].row_id(partition, key);
             let reply = match reader.refresh_snapshot(&self.epochs[file as usize]) {
                 Ok(()) => read(&reader.connection, (partition, key, unindexed_row_id)),
                 Err(error) => Err(self.shared.handle_sqlite_error(file, &error)),

@@ -65,7 +65,7 @@ pub enum ReadQuery {
     /// Reads a table's change feed from all database files.
     Changes {
         request: changes::ChangeLogRead,
-        class: ReplicationFactor,
+        replication_factor: ReplicationFactor,
         max_bytes: usize,
         responder: Responder,
     },
@@ -81,8 +81,9 @@ pub enum RowProjection {
     Full,
     /// Only the state hash from the row header (a digest read).
     StateHash,
-    /// The row with any evicted record of this idempotency key, to deduplicate a retried write.
-    /// Used only if the file has evicted idempotency keys.
+    /// The row, plus the record of this idempotency key if it was evicted from the row, for
+    /// deduplicating a retried write. Used only if the database file stores evicted idempotency
+    /// keys.
     ForIdempotentWrite {
         idempotency: IdempotencyRecord,
         hash_only: bool,
@@ -93,7 +94,7 @@ pub enum RowProjection {
 pub enum BulkRead {
     MerkleLeaves {
         buckets: Vec<u32>,
-        width: u32,
+        bucket_count: u32,
         limit: usize,
     },
     ReadMany {
@@ -143,8 +144,9 @@ impl ReaderThread {
     /// Executes queries until the queue is closed and empty.
     pub fn run(self) {
         let mut queries = VecDeque::with_capacity(self.max_batch);
-        // Per file with an open snapshot: the eviction count of its map of unindexed rows when the
-        // snapshot was opened.
+        // One slot per database file, `Some` while a read snapshot is open. The slot holds
+        // `eviction_count()` of the file's unindexed rows from when the snapshot was opened; a
+        // different count means that the snapshot is stale.
         let mut snapshots = vec![None; self.connections.len()];
         while self.queue.pop_batch(self.max_batch, &mut queries) {
             let share_snapshot = queries.len() > 1;
@@ -165,10 +167,11 @@ impl ReaderThread {
         share_snapshot: bool,
         snapshots: &mut [Option<u64>],
     ) -> Result<(), StoreError> {
-        // SQLite takes the snapshot at the first read after BEGIN. As required, that is after the
-        // query was submitted and after its key was looked up in the unindexed rows.
+        // SQLite takes the snapshot at the first read after BEGIN. The snapshot is therefore more
+        // recent than both the query's submission and the in-memory lookup of its row id, as
+        // correctness requires.
         let (connection, snapshots) = (&self.connections[file], &mut snapshots[file]);
-        let eviction_count = self.shared.unindexed[file].eviction_count();
+        let eviction_count = self.shared.unindexed_rows[file].eviction_count();
         if snapshots.is_some_and(|count_at_open| count_at_open != eviction_count) {
             release_snapshot(connection, snapshots);
         }
@@ -189,14 +192,14 @@ impl ReaderThread {
             ReadQuery::Read { partition, key, projection, responder } => {
                 let file = file_for_partition(partition, self.connections.len()) as usize;
                 let connection = &self.connections[file];
-                let unindexed_row_id = self.shared.unindexed[file].row_id(partition, &key);
+                let unindexed_row_id = self.shared.unindexed_rows[file].row_id(partition, &key);
                 let item = (partition, &key, unindexed_row_id);
                 let reply = prepare_snapshot(file)
                     .and_then(|()| self.shared.read(connection, item, projection));
                 responder.send(reply);
             }
             ReadQuery::StrictRead { group, key, name, responder } => {
-                let unindexed_row_id = self.shared.unindexed[0].row_id(group, &key);
+                let unindexed_row_id = self.shared.unindexed_rows[0].row_id(group, &key);
                 let item = (group, &key, unindexed_row_id);
                 let connection = &self.connections[0];
                 responder.send(
@@ -206,17 +209,22 @@ impl ReaderThread {
             }
             ReadQuery::BulkRead { partition, bulk_read, responder } => {
                 let file = file_for_partition(partition, self.connections.len()) as usize;
-                // A bulk read opens its own snapshot.
+                // Release the batch's shared snapshot, because a bulk read opens its own.
                 release_snapshot(&self.connections[file], &mut snapshots[file]);
                 responder.send(self.execute_bulk_read(file, partition, &bulk_read));
             }
-            ReadQuery::Changes { request, class, max_bytes, responder } => {
-                // The change feed reader opens its own snapshots.
+            ReadQuery::Changes { request, replication_factor, max_bytes, responder } => {
+                // Release the batch's shared snapshots, because the change feed reader opens its
+                // own.
                 for (connection, snapshots) in self.connections.iter().zip(snapshots) {
                     release_snapshot(connection, snapshots);
                 }
-                let feed_reader =
-                    ChangeFeedReader::new(&self.connections, &self.shared, &request, class);
+                let feed_reader = ChangeFeedReader::new(
+                    &self.connections,
+                    &self.shared,
+                    &request,
+                    replication_factor,
+                );
                 responder.send(feed_reader.read(max_bytes).map(StoreReply::Changes));
             }
             ReadQuery::Hints { target, limit, responder } => {
@@ -252,8 +260,8 @@ impl ReaderThread {
         let scanner = || -> rusqlite::Result<StoreResult> {
             let mut scanner = PartitionScanner::new(connection, &self.shared, partition)?;
             let reply = match bulk_read {
-                BulkRead::MerkleLeaves { buckets, width, limit } => {
-                    scanner.bucket_leaves(buckets, *width, *limit)
+                BulkRead::MerkleLeaves { buckets, bucket_count, limit } => {
+                    scanner.bucket_leaves(buckets, *bucket_count, *limit)
                 }
                 BulkRead::ReadMany { keys, max_bytes } => scanner.read_many(keys, *max_bytes),
                 BulkRead::Scan(scan) => return scanner.scan(scan),
@@ -276,13 +284,13 @@ impl ReaderThread {
     /// hint whose row is corrupt is skipped but not deleted.
     fn read_hints(&self, target: NodeId, limit: usize) -> Result<Vec<Hint>, StoreError> {
         let mut hints = Vec::new();
-        let mut after = vec![0; self.connections.len()];
+        let mut sequence_cursors = vec![0; self.connections.len()];
         loop {
-            let remaining = limit - hints.len();
-            let hint_refs = self.read_hint_refs(target, &mut after, remaining)?;
-            let is_last = hint_refs.len() < remaining;
+            let remaining_count = limit - hints.len();
+            let hint_refs = self.read_hint_refs(target, &mut sequence_cursors, remaining_count)?;
+            let is_last_batch = hint_refs.len() < remaining_count;
             hints.extend(hint_refs.into_iter().filter_map(|hint_refs| self.load_hint(hint_refs)));
-            if is_last || hints.len() >= limit {
+            if is_last_batch || hints.len() >= limit {
                 return Ok(hints);
             }
         }
@@ -292,9 +300,9 @@ impl ReaderThread {
     fn load_hint(&self, hint_ref: HintRef) -> Option<Hint> {
         let HintRef { id, partition, key } = hint_ref;
         let file = id.file as usize;
-        // Each hint's row is read in a new snapshot, opened after this lookup of the unindexed
-        // rows.
-        let unindexed_row_id = self.shared.unindexed[file].row_id(partition, &key);
+        // Look up the row id in memory before `read_row` opens its snapshot, so that a row being
+        // indexed concurrently is not missed.
+        let unindexed_row_id = self.shared.unindexed_rows[file].row_id(partition, &key);
         let item = (partition, &key, unindexed_row_id);
         let result = self.shared.read_row(&self.connections[file], item, row::decode);
         match result {
@@ -311,7 +319,7 @@ impl ReaderThread {
     fn read_hint_refs(
         &self,
         target: NodeId,
-        after: &mut [i64],
+        sequence_cursors: &mut [i64],
         limit: usize,
     ) -> Result<Vec<HintRef>, StoreError> {
         let file_error = |file| move |error| self.shared.handle_sqlite_error(file, &error);
@@ -320,18 +328,19 @@ impl ReaderThread {
             .iter()
             .zip(0..)
             .map(|(connection, file)| {
-                let hints = connection.prepare_cached(
+                let statement = connection.prepare_cached(
                     "SELECT sequence, partition, key FROM hints
                      WHERE target = ?1 AND sequence > ?2 ORDER BY sequence",
                 );
-                hints.map_err(file_error(file))
+                statement.map_err(file_error(file))
             })
             .collect::<Result<Vec<CachedStatement<'_>>, StoreError>>()?;
         let mut cursors = statements
             .iter_mut()
             .zip(0u32..)
             .map(|(statement, file)| {
-                let rows = statement.query((target.0.cast_signed(), after[file as usize]));
+                let rows =
+                    statement.query((target.0.cast_signed(), sequence_cursors[file as usize]));
                 Ok((file, rows.map_err(file_error(file))?))
             })
             .collect::<Result<VecDeque<_>, StoreError>>()?;
@@ -343,7 +352,7 @@ impl ReaderThread {
                 continue;
             };
             let (sequence, item) = decode_hint(sql_row).map_err(file_error(file))?;
-            after[file as usize] = sequence;
+            sequence_cursors[file as usize] = sequence;
             if let Some((partition, key)) = item {
                 hint_refs.push(HintRef { id: HintId { file, sequence }, partition, key });
             } else {
@@ -389,8 +398,9 @@ fn decode_hint(
 }
 
 impl SharedState {
-    /// Executes a point read. The third element of `item` is the row id if the row is unindexed. It
-    /// must have been looked up before the connection's snapshot was opened or validated.
+    /// Executes a point read. The third element of `item` is the row id if the row is not in the
+    /// on-disk key index yet. The caller must look up that id before opening or validating the
+    /// connection's snapshot.
     pub fn read(
         &self,
         connection: &Connection,
@@ -438,21 +448,22 @@ impl SharedState {
         let row = self.read_row(connection, item, row::decode_with_hash)?;
         let needs_lookup =
             |(row, _): &(Row, StateHash)| evicted_keys::needs_lookup(&row.set, idempotency);
-        let mut evicted = Vec::new();
+        let mut evicted_records = Vec::new();
         if row.as_ref().is_some_and(needs_lookup) {
             let file = file_for_partition(item.0, self.file_count as usize);
             let generation = self.evicted_key_generations[file as usize].load(Ordering::SeqCst);
-            let find = connection.prepare_cached(keys::SELECT_KEY_SQL);
-            evicted = find
-                .and_then(|mut find| {
-                    keys::find_keys(&mut find, generation, &[idempotency.key_hash()])
+            let statement = connection.prepare_cached(keys::SELECT_KEY_SQL);
+            evicted_records = statement
+                .and_then(|mut statement| {
+                    keys::find_keys(&mut statement, generation, &[idempotency.key_hash()])
                 })
                 .map_err(|error| self.handle_sqlite_error(file, &error))?;
         }
-        if hash_only && evicted.is_empty() {
+        if hash_only && evicted_records.is_empty() {
             return Ok(StoreReply::StateHash(row.map(|(_, state)| state)));
         }
-        let row = row.map(|(row, state)| evicted_keys::with_evicted_keys(row, state, &evicted));
+        let row =
+            row.map(|(row, state)| evicted_keys::with_evicted_keys(row, state, &evicted_records));
         Ok(StoreReply::Row(row))
     }
 
@@ -528,8 +539,8 @@ pub fn scan(
         while let Some(columns) = rows.next()? {
             let key = columns.get_ref(0)?.as_blob()?;
             let Some(key) = ItemKey::decode(key) else {
-                let name = key.escape_ascii();
-                return Ok(Err(StoreError::Corrupt(format!("{name}: invalid item key"))));
+                let escaped_key = key.escape_ascii();
+                return Ok(Err(StoreError::Corrupt(format!("{escaped_key}: invalid item key"))));
             };
             match row::decode(&key, columns.get_ref(1)?.as_blob()?) {
                 Ok(row) => items.push((key, row)),

@@ -41,8 +41,8 @@ pub struct PartitionScanner<'c> {
 #[derive(Clone, Copy)]
 pub(super) struct RowLocation {
     id: i64,
-    /// Whether the id came from the on-disk key index. Otherwise it was read from memory before the
-    /// snapshot was opened, and the row may have been deleted since.
+    /// Whether the row id came from the on-disk key index. If false, the id came from memory before
+    /// the snapshot was opened, and the row may have been deleted since.
     is_indexed: bool,
 }
 
@@ -72,9 +72,9 @@ fn index_range_query(range: &KeyRange, reverse: bool) -> (&'static str, &[u8]) {
             "SELECT id, key FROM places WHERE partition = ?1 AND key >= ?2 ORDER BY key",
             range.start(),
         ),
-        (true, Some(until)) => (
+        (true, Some(end_key)) => (
             "SELECT id, key FROM places WHERE partition = ?1 AND key < ?2 ORDER BY key DESC",
-            until,
+            end_key,
         ),
         (true, None) => {
             ("SELECT id, key FROM places WHERE partition = ?1 AND key >= ?2 ORDER BY key DESC", &[])
@@ -103,8 +103,8 @@ impl<'c> PartitionScanner<'c> {
         self.shared.mark_suspect(file, reason);
     }
 
-    pub(super) fn unindexed(&self) -> &'c UnindexedRows {
-        &self.shared.unindexed
+    pub(super) fn unindexed_rows(&self) -> &'c UnindexedRows {
+        &self.shared.unindexed_rows
             [file_for_partition(self.partition, self.shared.file_count()) as usize]
     }
 
@@ -119,12 +119,12 @@ impl<'c> PartitionScanner<'c> {
         mut visit: impl FnMut(&mut Self, RowLocation, ItemKey) -> rusqlite::Result<ControlFlow<()>>,
     ) -> rusqlite::Result<bool> {
         let comes_before =
-            |one: &ItemKey, other: &ItemKey| if reverse { one > other } else { one < other };
-        // Collect the unindexed rows before opening the snapshot. A row indexed in between then
-        // appears in both sources instead of in neither.
+            |left: &ItemKey, right: &ItemKey| if reverse { left > right } else { left < right };
+        // Collect the rows not yet in the key index before opening the snapshot. A row indexed in
+        // between is then found both in memory and in the index, instead of being missed.
         let limit = limit.saturating_add(1);
-        let unindexed = self.unindexed().scan(self.partition, range, reverse, limit);
-        let mut unindexed = unindexed.into_iter().peekable();
+        let unindexed_rows = self.unindexed_rows().scan(self.partition, range, reverse, limit);
+        let mut unindexed_rows = unindexed_rows.into_iter().peekable();
         let _snapshot = self.connection.unchecked_transaction()?;
         let (sql, start_key) = index_range_query(range, reverse);
         let mut index_entries = self.connection.prepare_cached(sql)?;
@@ -135,7 +135,7 @@ impl<'c> PartitionScanner<'c> {
             let is_past_range = if reverse {
                 bytes < range.start()
             } else {
-                range.end().is_some_and(|until| bytes >= until)
+                range.end().is_some_and(|end_key| bytes >= end_key)
             };
             if is_past_range {
                 break;
@@ -154,20 +154,20 @@ impl<'c> PartitionScanner<'c> {
                 continue;
             };
             while let Some((key, id)) =
-                unindexed.next_if(|unindexed| comes_before(&unindexed.0, &key))
+                unindexed_rows.next_if(|unindexed_rows| comes_before(&unindexed_rows.0, &key))
             {
                 if visit(self, RowLocation { id, is_indexed: false }, key)?.is_break() {
                     return Ok(false);
                 }
             }
-            unindexed.next_if(|unindexed| unindexed.0 == key);
+            unindexed_rows.next_if(|unindexed_rows| unindexed_rows.0 == key);
             let location = RowLocation { id: entry.get(0)?, is_indexed: true };
             if visit(self, location, key.clone())?.is_break() {
                 return Ok(false);
             }
             last_key = Some(key);
         }
-        for (key, id) in unindexed {
+        for (key, id) in unindexed_rows {
             if visit(self, RowLocation { id, is_indexed: false }, key)?.is_break() {
                 return Ok(false);
             }
@@ -278,13 +278,13 @@ impl<'c> PartitionScanner<'c> {
     pub fn bucket_leaves(
         &mut self,
         buckets: &[u32],
-        width: u32,
+        bucket_count: u32,
         limit: usize,
     ) -> rusqlite::Result<StoreReply> {
         let mut leaves = Vec::new();
         // The bucket numbers come from a peer, so ignore any that are out of range.
         let requested_buckets: BTreeSet<u32> =
-            buckets.iter().copied().filter(|b| *b < width).collect();
+            buckets.iter().copied().filter(|b| *b < bucket_count).collect();
         if requested_buckets.is_empty() {
             return Ok(StoreReply::Leaves { leaves, done: true });
         }
@@ -293,7 +293,7 @@ impl<'c> PartitionScanner<'c> {
             false,
             usize::MAX,
             |scanner, location, key| {
-                if !requested_buckets.contains(&merkle::bucket_of(&key, width)) {
+                if !requested_buckets.contains(&merkle::bucket_of(&key, bucket_count)) {
                     return Ok(ControlFlow::Continue(()));
                 }
                 if leaves.len() >= limit {
@@ -307,10 +307,10 @@ impl<'c> PartitionScanner<'c> {
         Ok(StoreReply::Leaves { leaves, done })
     }
 
-    /// Executes a range scan. Corrupt rows are skipped unless the scan is gapless.
+    /// Executes a range scan. Corrupt rows are skipped unless `stop_at_corruption` is set.
     pub fn scan(&mut self, scan: &StoreScan) -> rusqlite::Result<StoreResult> {
         if scan.stop_at_corruption {
-            return self.scan_gapless(scan);
+            return self.scan_until_corruption(scan);
         }
         let (mut rows, mut live_count, mut bytes) = (Vec::new(), 0, 0);
         // Skipped rows do not count toward the limit, so the number of visited keys is unbounded.
@@ -332,7 +332,7 @@ impl<'c> PartitionScanner<'c> {
     }
 
     /// Executes a range scan that stops at the first corrupt row instead of skipping it.
-    fn scan_gapless(&mut self, scan: &StoreScan) -> rusqlite::Result<StoreResult> {
+    fn scan_until_corruption(&mut self, scan: &StoreScan) -> rusqlite::Result<StoreResult> {
         let (mut rows, mut live_count, mut bytes, mut visited_count) = (Vec::new(), 0, 0, 0);
         let mut corrupt_key = None;
         let limit = scan.max_rows.max(1);
@@ -354,15 +354,21 @@ impl<'c> PartitionScanner<'c> {
                 let lookup = scanner.read_row(location, &key, |row| {
                     if scan.hashes_only {
                         let summary = row::decode_summary(&key, row)?;
-                        let until_us = match summary.deleted_at_us {
+                        let visible_until_us = match summary.deleted_at_us {
                             Some(_) => Some(0),
                             None => summary.expiry.latest_expiry_us,
                         };
-                        return Ok((summary.state_hash, None, until_us, summary.value_bytes));
+                        return Ok((
+                            summary.state_hash,
+                            None,
+                            visible_until_us,
+                            summary.value_bytes,
+                        ));
                     }
                     let (Row { set, .. }, state) = row::decode_with_hash(&key, row)?;
-                    let (until_us, bytes) = (set.visible_until_us(), sibling_value_bytes(&set));
-                    Ok((state, Some(set), until_us, bytes))
+                    let (visible_until_us, bytes) =
+                        (set.visible_until_us(), sibling_value_bytes(&set));
+                    Ok((state, Some(set), visible_until_us, bytes))
                 })?;
                 match lookup {
                     RowLookup::Row((state_hash, set, visible_until_us, value_bytes)) => {
@@ -395,7 +401,7 @@ impl<'c> PartitionScanner<'c> {
         max_bytes: usize,
     ) -> rusqlite::Result<StoreReply> {
         let unindexed: Vec<Option<i64>> =
-            keys.iter().map(|key| self.unindexed().row_id(self.partition, key)).collect();
+            keys.iter().map(|key| self.unindexed_rows().row_id(self.partition, key)).collect();
         let _snapshot = self.connection.unchecked_transaction()?;
         let mut index_lookup = self
             .connection

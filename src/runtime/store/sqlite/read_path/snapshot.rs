@@ -55,11 +55,11 @@ impl PartitionScanner<'_> {
             SnapshotCursor::DedupRecords { after }
                 if change_records::is_change_record_cursor(*after) =>
             {
-                let followed = &page.state.tracked_tables;
+                let change_feed_tables = &page.state.tracked_tables;
                 let (records, next) = change_records::read_snapshot_page(
                     self.connection,
                     self.partition,
-                    followed,
+                    change_feed_tables,
                     *after,
                 )?;
                 page.change_records = records;
@@ -67,7 +67,7 @@ impl PartitionScanner<'_> {
                 Ok(())
             }
             SnapshotCursor::DedupRecords { after } => {
-                self.add_responses(*after, max_bytes, &mut page)?
+                self.add_dedup_records(*after, max_bytes, &mut page)?
             }
         };
         Ok(match (result, self.group_state()?) {
@@ -109,7 +109,7 @@ impl PartitionScanner<'_> {
         Ok(Ok(()))
     }
 
-    fn add_responses(
+    fn add_dedup_records(
         &mut self,
         after: u128,
         max_bytes: usize,
@@ -118,8 +118,8 @@ impl PartitionScanner<'_> {
         let after = i64::try_from(after).unwrap_or(i64::MAX);
         let dedup_table = &self.shared.dedup_table;
         let result = dedup_table.read_page(self.connection, self.partition, after, max_bytes)?;
-        Ok(result.map(|(responses, next)| {
-            page.dedup_records = responses;
+        Ok(result.map(|(dedup_records, next)| {
+            page.dedup_records = dedup_records;
             let next = next.map(|after| u128::from(after.cast_unsigned()));
             let next = next.or_else(|| change_records::first_cursor(&page.state.tracked_tables));
             page.next = next.map(|after| SnapshotCursor::DedupRecords { after });
@@ -129,16 +129,17 @@ impl PartitionScanner<'_> {
     /// Checks one batch of rows following `after`, and returns the corrupt keys and the key at
     /// which to resume.
     pub fn find_corrupt_keys(&mut self, after: Option<&ItemKey>) -> rusqlite::Result<StoreReply> {
-        let (mut keys, mut scanned_count, mut size, mut last_key) = (Vec::new(), 0, 0, None);
+        let (mut keys, mut scanned_count, mut scanned_bytes, mut last_key) =
+            (Vec::new(), 0, 0, None);
         let range = KeyRange::after(after);
         let limit = MAX_PAGE_ITEMS as usize;
         let is_done = self.for_each_key(&range, false, limit, |scanner, location, key| {
-            if scanned_count >= limit || size >= MAX_SCRUB_BYTES {
+            if scanned_count >= limit || scanned_bytes >= MAX_SCRUB_BYTES {
                 return Ok(ControlFlow::Break(()));
             }
             scanned_count += 1;
             let lookup = scanner.read_row(location, &key, |row| {
-                size += row.len();
+                scanned_bytes += row.len();
                 match encoding::decode_item(&key, row) {
                     // A row written by a newer release is not corrupt.
                     Err(corruption) if !corruption.is_newer_format() => Err(corruption),

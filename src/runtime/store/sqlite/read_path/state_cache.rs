@@ -46,7 +46,7 @@ fn set_tag(line: &mut CacheLine, way: usize, tag: u32) {
     *word = *word & !(u64::from(u32::MAX) << shift) | u64::from(tag) << shift;
 }
 
-fn entry_state(line: &CacheLine, way: usize) -> StateHash {
+fn entry_state_hash(line: &CacheLine, way: usize) -> StateHash {
     let (high, low) = (line[2 * way], line[2 * way + 1]);
     StateHash((u128::from(high) << 64 | u128::from(low)).to_be_bytes())
 }
@@ -108,7 +108,7 @@ impl Shard {
         let (line, way) = self.find(key_hash);
         let way = way.unwrap_or_else(|| {
             for way in (1..CACHE_WAYS).rev() {
-                let (tag, state) = (tag(line, way - 1), entry_state(line, way - 1));
+                let (tag, state) = (tag(line, way - 1), entry_state_hash(line, way - 1));
                 set_entry(line, way, tag, state);
             }
             0
@@ -133,14 +133,14 @@ impl StateHashCache {
         let key_hash = self.key_hash(partition, key);
         let mut shard = self.shard(key_hash);
         match shard.find(key_hash) {
-            (line, Some(way)) => Ok(entry_state(line, way)),
+            (line, Some(way)) => Ok(entry_state_hash(line, way)),
             (_, None) => Err(CacheMiss { key_hash, write_count: shard.write_count }),
         }
     }
 
-    /// Caches a hash read after a miss, unless the shard was written in between. The writer updates
-    /// the cache only once its commit is visible to new reads, so a stale fill is either
-    /// overwritten or rejected.
+    /// Caches a state hash that was read after a cache miss, unless the shard has been written
+    /// since the miss. The writer updates the cache only once its commit is visible, so a stale
+    /// hash is either overwritten or rejected.
     pub fn fill_after_miss(&self, miss: &CacheMiss, state: StateHash) {
         let mut shard = self.shard(miss.key_hash);
         if shard.write_count == miss.write_count {
@@ -175,7 +175,7 @@ mod tests {
         ItemKey::new(TableId(1), &number.to_be_bytes(), None)
     }
 
-    fn state(number: u64) -> StateHash {
+    fn state_hash(number: u64) -> StateHash {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&number.to_be_bytes());
         StateHash(bytes)
@@ -186,28 +186,28 @@ mod tests {
     fn returns_latest_hash_or_miss_and_evicts_oldest() {
         let cache = StateHashCache::default();
         let partition = Partition(7);
-        let entries = CACHE_WAYS * CACHE_BYTES / size_of::<CacheLine>();
-        for number in 0..2 * entries as u64 {
-            cache.set(partition, &key(number), Some(state(0)));
-            cache.set(partition, &key(number), Some(state(number)));
+        let capacity = CACHE_WAYS * CACHE_BYTES / size_of::<CacheLine>();
+        for number in 0..2 * capacity as u64 {
+            cache.set(partition, &key(number), Some(state_hash(0)));
+            cache.set(partition, &key(number), Some(state_hash(number)));
         }
-        let cached_count = (0..2 * entries as u64)
+        let cached_count = (0..2 * capacity as u64)
             .filter(|number| match cache.get(partition, &key(*number)) {
-                Ok(cached) => {
-                    assert_eq!(cached, state(*number));
+                Ok(cached_hash) => {
+                    assert_eq!(cached_hash, state_hash(*number));
                     true
                 }
                 Err(_) => false,
             })
             .count();
         assert!(
-            (entries / 10 * 9..=entries).contains(&cached_count),
-            "{cached_count} of {entries}"
+            (capacity / 10 * 9..=capacity).contains(&cached_count),
+            "{cached_count} of {capacity}"
         );
-        let last = 2 * entries as u64 - 1;
-        assert!(cache.get(Partition(8), &key(last)).is_err());
-        cache.set(partition, &key(last), None);
-        assert!(cache.get(partition, &key(last)).is_err());
+        let last_number = 2 * capacity as u64 - 1;
+        assert!(cache.get(Partition(8), &key(last_number)).is_err());
+        cache.set(partition, &key(last_number), None);
+        assert!(cache.get(partition, &key(last_number)).is_err());
     }
 
     #[test]
@@ -216,15 +216,15 @@ mod tests {
         let partition = Partition(7);
         let expect_miss = |number| cache.get(partition, &key(number)).expect_err("cache miss");
         let miss = expect_miss(1);
-        cache.fill_after_miss(&miss, state(1));
-        assert_eq!(cache.get(partition, &key(1)).ok(), Some(state(1)));
+        cache.fill_after_miss(&miss, state_hash(1));
+        assert_eq!(cache.get(partition, &key(1)).ok(), Some(state_hash(1)));
         let miss = expect_miss(2);
-        cache.set(partition, &key(2), Some(state(20)));
-        cache.fill_after_miss(&miss, state(2));
-        assert_eq!(cache.get(partition, &key(2)).ok(), Some(state(20)));
+        cache.set(partition, &key(2), Some(state_hash(20)));
+        cache.fill_after_miss(&miss, state_hash(2));
+        assert_eq!(cache.get(partition, &key(2)).ok(), Some(state_hash(20)));
         // After the row is deleted, a stale fill must not restore its hash.
         cache.set(partition, &key(2), None);
-        cache.fill_after_miss(&miss, state(20));
+        cache.fill_after_miss(&miss, state_hash(20));
         assert!(cache.get(partition, &key(2)).is_err());
     }
 }

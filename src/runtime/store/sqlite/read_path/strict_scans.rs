@@ -34,18 +34,18 @@ impl PartitionScanner<'_> {
         request: &RangeScan,
     ) -> rusqlite::Result<Result<RangeScanPage, StoreError>> {
         let limit = request.limit as usize;
-        let (mut items, mut scanned_count, mut size, mut last_key) = (Vec::new(), 0, 0, None);
+        let (mut items, mut scanned_count, mut page_bytes, mut last_key) = (Vec::new(), 0, 0, None);
         let mut corrupt_key = None;
         let is_done =
             self.for_each_key(&request.range, request.reverse, limit, |scanner, location, key| {
-                if scanned_count >= limit || size >= request.max_bytes as usize {
+                if scanned_count >= limit || page_bytes >= request.max_bytes as usize {
                     return Ok(ControlFlow::Break(()));
                 }
                 scanned_count += 1;
                 match scanner.read_row(location, &key, |row| encoding::decode_item(&key, row))? {
                     RowLookup::Row(item) => {
                         let item = request.projection.apply(item);
-                        size += size_bytes(&key, &item);
+                        page_bytes += size_bytes(&key, &item);
                         items.push((key.clone(), item));
                     }
                     RowLookup::Deleted => {}
@@ -77,8 +77,8 @@ impl PartitionScanner<'_> {
             Ok(None) => return Ok(Err(unknown_group_error(self.partition))),
             Err(error) => return Ok(Err(error)),
         };
-        // The table may be missing here if the log entry that enables its change feed has not been
-        // applied yet.
+        // Look up where the table's change feed starts. This is `None` until the log entry that
+        // enables the feed has been applied.
         let feed_start = state.tracked_tables.get(&table).copied();
         if after.is_some_and(|after| feed_start.is_some_and(|feed_start| after < feed_start)) {
             return Ok(Ok(StoreReply::Strict(StrictStoreReply::Changes(None))));
@@ -87,18 +87,19 @@ impl PartitionScanner<'_> {
         let cursor = (table, after);
         let (records, reached_end) =
             change_records::read(self.connection, self.partition, cursor, MAX_SCANNED_CHANGES)?;
-        // Items are read in their current state. One that has changed again is returned with its
-        // later change record.
+        // Release the snapshot and read the items in their current state. An item that has changed
+        // again is skipped here and returned with its later change record.
         drop(snapshot);
-        let applied = Version(state.applied.0 + state.version_offset);
+        let applied_version = Version(state.applied.0 + state.version_offset);
         let mut page =
             ChangeBatch { changes: Vec::new(), cursor: after, is_caught_up: reached_end };
         let latest_by_key: BTreeMap<&ItemKey, Version> =
             records.iter().map(|record| (&record.key, record.version)).collect();
-        let mut size = 0;
+        let mut page_bytes = 0;
         for record in &records {
             if latest_by_key[&record.key] == record.version {
-                let is_full = page.changes.len() >= limit as usize || size >= max_bytes as usize;
+                let is_full =
+                    page.changes.len() >= limit as usize || page_bytes >= max_bytes as usize;
                 if is_full && !page.changes.is_empty() {
                     page.is_caught_up = false;
                     return Ok(Ok(StoreReply::Strict(StrictStoreReply::Changes(Some(page)))));
@@ -106,7 +107,7 @@ impl PartitionScanner<'_> {
                 match self.resolve_change(record) {
                     Ok(None) => {}
                     Ok(Some(change)) => {
-                        size += change.size_bytes();
+                        page_bytes += change.size_bytes();
                         page.changes.push(change);
                     }
                     Err(error) => return Ok(Err(error)),
@@ -115,7 +116,7 @@ impl PartitionScanner<'_> {
             page.cursor = record.version;
         }
         if reached_end {
-            page.cursor = page.cursor.max(applied);
+            page.cursor = page.cursor.max(applied_version);
         }
         Ok(Ok(StoreReply::Strict(StrictStoreReply::Changes(Some(page)))))
     }
@@ -123,7 +124,7 @@ impl PartitionScanner<'_> {
     /// Joins a change record with its item. Returns `None` if a later change has superseded the
     /// record.
     fn resolve_change(&self, record: &ChangeRecord) -> Result<Option<ChangedItem>, StoreError> {
-        let unindexed_row_id = self.unindexed().row_id(self.partition, &record.key);
+        let unindexed_row_id = self.unindexed_rows().row_id(self.partition, &record.key);
         let item = (self.partition, &record.key, unindexed_row_id);
         let item = self.shared.read_row(self.connection, item, encoding::decode_item)?;
         let new_state = match (record.kind, item) {

@@ -19,11 +19,12 @@ use super::encoding::{decode, encode};
 use crate::row::RowDecodeError;
 use crate::strict::GroupRecord;
 
-/// Number of Raft groups per row. Writing a few hundred bytes costs less than running another
-/// statement.
+/// Number of Raft groups whose applied indexes share one SQLite row. Rewriting a few hundred bytes
+/// costs less than running another statement.
 const GROUPS_PER_BLOCK: u32 = 64;
 
-/// Row id for the recently advanced Raft groups. Sorts after every block.
+/// Id of the row that holds the recently changed applied indexes. Sorts after all other rows, so
+/// its entries take precedence when loading.
 const RECENT_ROW_ID: u32 = u32::MAX;
 
 /// A Raft group's last applied log entry and version offset.
@@ -31,8 +32,8 @@ const RECENT_ROW_ID: u32 = u32::MAX;
 pub struct AppliedPosition {
     /// Index and term of the last applied log entry.
     pub last_applied: (Index, Term),
-    /// Difference between item versions and log indexes, which grows with each multi-write entry.
-    /// The value in the group's metadata row takes precedence if it is higher.
+    /// Item version minus Raft log index. Grows whenever one log entry contains several writes. The
+    /// group's metadata row also stores this offset, and the higher value wins.
     pub version_offset: u64,
 }
 
@@ -94,15 +95,16 @@ impl AppliedRow {
 #[derive(Debug, Default)]
 pub struct AppliedIndexTable {
     blocks: BTreeMap<u32, AppliedRow>,
-    /// The Raft groups whose applied index is newer than in their on-disk block.
-    recent: AppliedRow,
+    /// The applied positions that have changed since their groups' regular rows (`blocks`) were
+    /// last written to disk.
+    recent_positions: AppliedRow,
 }
 
 impl AppliedIndexTable {
     /// Returns a Raft group's applied position, or `None` if it has not applied any entry.
     pub fn get(&self, group: Partition) -> Option<AppliedPosition> {
         let mut groups = self.blocks.get(&(group.0 / GROUPS_PER_BLOCK))?.groups();
-        groups.find_map(|(other, position)| (other == group).then_some(position))
+        groups.find_map(|(other_group, position)| (other_group == group).then_some(position))
     }
 
     fn set(&mut self, group: Partition, position: AppliedPosition) {
@@ -114,7 +116,7 @@ impl AppliedIndexTable {
     pub fn persist(
         &mut self,
         connection: &Connection,
-        advanced: &[(Partition, AppliedPosition)],
+        new_positions: &[(Partition, AppliedPosition)],
         buffer: &mut Vec<u8>,
     ) -> rusqlite::Result<()> {
         let mut insert = connection
@@ -123,20 +125,20 @@ impl AppliedIndexTable {
             encode(&row_id.to_le_bytes(), row, buffer);
             insert.execute((row_id, &buffer[..])).map(drop)
         };
-        for &(group, position) in advanced {
+        for &(group, position) in new_positions {
             self.set(group, position);
-            self.recent.set(group, position);
+            self.recent_positions.set(group, position);
         }
-        if self.recent.entries.len() > GROUPS_PER_BLOCK as usize {
-            let unflushed = std::mem::take(&mut self.recent).entries;
+        if self.recent_positions.entries.len() > GROUPS_PER_BLOCK as usize {
+            let unflushed_entries = std::mem::take(&mut self.recent_positions).entries;
             let mut blocks: Vec<u32> =
-                unflushed.iter().map(|(group, _)| group.0 / GROUPS_PER_BLOCK).collect();
+                unflushed_entries.iter().map(|(group, _)| group.0 / GROUPS_PER_BLOCK).collect();
             blocks.dedup();
             for block in blocks {
                 write(block, &self.blocks[&block])?;
             }
         }
-        write(RECENT_ROW_ID, &self.recent)
+        write(RECENT_ROW_ID, &self.recent_positions)
     }
 }
 
@@ -157,7 +159,7 @@ pub fn load(
             table.set(group, position);
         }
         if row_id == RECENT_ROW_ID {
-            table.recent = row;
+            table.recent_positions = row;
         }
     }
     Ok(Ok(table))
@@ -177,7 +179,7 @@ pub fn read(
             Ok(row) => row,
             Err(corruption) => return Ok(Err(corruption)),
         };
-        if let Some((_, position)) = row.groups().find(|(other, _)| *other == group) {
+        if let Some((_, position)) = row.groups().find(|(other_group, _)| *other_group == group) {
             return Ok(Ok(Some(position)));
         }
     }

@@ -123,8 +123,8 @@ pub fn read_snapshot_page(
     for table_id in change_feeds.range(table..).map(|(table, _)| *table) {
         let after = if table_id == table { version } else { Version(0) };
         let (records, _) = read(connection, group, (table_id, after), RECORD_BATCH_SIZE)?;
-        if let Some(last) = records.last() {
-            let cursor = u128::from(table_id.0) << VERSION_BITS | u128::from(last.version.0);
+        if let Some(last_record) = records.last() {
+            let cursor = u128::from(table_id.0) << VERSION_BITS | u128::from(last_record.version.0);
             return Ok((records, Some(CHANGE_RECORD_CURSOR_BASE | cursor)));
         }
     }
@@ -152,10 +152,10 @@ pub fn expire_records(
     retention: &ChangeRetention,
 ) -> rusqlite::Result<()> {
     let groups = logs.groups.range(Partition(*next_group)..);
-    let with_feeds =
+    let groups_with_feeds =
         groups.filter(|(_, group_log)| !group_log.group.state.tracked_tables.is_empty());
     let batch: Vec<Partition> =
-        with_feeds.map(|(group, _)| *group).take(EXPIRY_GROUPS_PER_STEP).collect();
+        groups_with_feeds.map(|(group, _)| *group).take(EXPIRY_GROUPS_PER_STEP).collect();
     *next_group = match batch.last() {
         Some(last) if batch.len() == EXPIRY_GROUPS_PER_STEP => last.0 + 1,
         _ => 0,
@@ -171,8 +171,9 @@ pub fn expire_records(
                 configured.map_or(MAX_RETENTION_US, |(_, retention_us)| *retention_us);
             let cutoff_us = retention.now_us.saturating_sub(retention_us);
             let (records, _) = read(connection, group, (*table, Version(0)), RECORD_BATCH_SIZE)?;
-            let expired = records.iter().take_while(|record| record.changed_at_us < cutoff_us);
-            let Some(last) = expired.last() else {
+            let expired_records =
+                records.iter().take_while(|record| record.changed_at_us < cutoff_us);
+            let Some(last) = expired_records.last() else {
                 continue;
             };
             connection

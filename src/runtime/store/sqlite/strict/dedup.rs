@@ -30,15 +30,15 @@ use crate::sqlite::write_path::statements::PreparedStatements;
 
 /// Maximum number of responses packed into one row. A lookup decodes the entire row.
 const MAX_RESPONSES_PER_ROW: usize = 128;
-/// A corrupt row is deleted once a row at least this many ids later has fully expired, which
-/// implies that its own responses have expired too.
+/// Row id distance at which a corrupt deduplication row is assumed to have expired: the corrupt row
+/// is deleted once a row at least this many ids later has fully expired.
 const CORRUPT_ROW_EXPIRY_DISTANCE: i64 = 64;
 /// Maximum row bytes read per snapshot page, including other groups' responses. A long read delays
 /// WAL checkpoints, but each page costs the receiver an fsync, so the limit is in bytes rather than
 /// rows.
 const MAX_PAGE_READ_BYTES: usize = 2 << 20;
-/// Maximum number of in-memory index entries examined per snapshot page. The lock held meanwhile
-/// blocks the writer.
+/// Maximum number of in-memory index entries examined per snapshot page. Bounds how long the index
+/// lock blocks the writer thread.
 const MAX_PAGE_SCANNED_ROWS: usize = 32_768;
 
 /// Bitmap of the Raft groups that may have responses in a row. Groups share bits, modulo 128.
@@ -53,14 +53,15 @@ type ResponseBatch = Vec<(Partition, DedupRecord)>;
 
 #[derive(Default)]
 struct DedupIndex {
-    /// Expiry cutoff of each Raft group: responses to requests first sent earlier have expired. Has
-    /// an entry for every group in the file.
+    /// Expiry cutoff time of each Raft group in the file. A stored response has expired if its
+    /// request was first sent before the cutoff.
     cutoff_us: BTreeMap<Partition, u64>,
     /// Number of times that the expiry cutoffs have been updated.
     cutoff_updates: u64,
     /// The row id of each stored response, by hash of Raft group and request id.
     row_by_hash: HashMap<u64, i64>,
-    /// Additional row ids for the same hash, usually earlier responses to the same request.
+    /// Row ids displaced from `row_by_hash` by a later row with the same hash, usually earlier
+    /// responses to the same request.
     collisions: BTreeMap<u64, Vec<i64>>,
     /// The Raft groups present in each row, so that a snapshot of one group can skip unrelated
     /// rows.
@@ -76,8 +77,8 @@ pub struct DedupTable {
     index: RwLock<DedupIndex>,
 }
 
-fn checksum_context(row: i64) -> [u8; 8] {
-    row.to_le_bytes()
+fn checksum_context(row_id: i64) -> [u8; 8] {
+    row_id.to_le_bytes()
 }
 
 fn decode_error(row: i64, corruption: &RowDecodeError) -> StoreError {
@@ -90,20 +91,20 @@ fn decode_error(row: i64, corruption: &RowDecodeError) -> StoreError {
 }
 
 impl DedupIndex {
-    fn add(&mut self, hash: u64, row: i64) {
-        if let Some(previous_row) = self.row_by_hash.insert(hash, row)
-            && previous_row != row
+    fn add(&mut self, hash: u64, row_id: i64) {
+        if let Some(previous_row) = self.row_by_hash.insert(hash, row_id)
+            && previous_row != row_id
         {
             self.collisions.entry(hash).or_default().push(previous_row);
         }
     }
 
-    fn remove(&mut self, hash: u64, row: i64) {
+    fn remove(&mut self, hash: u64, row_id: i64) {
         let mut other_rows = self.collisions.remove(&hash).unwrap_or_default();
-        other_rows.retain(|other| *other != row);
-        if self.row_by_hash.get(&hash) == Some(&row) {
+        other_rows.retain(|other_row_id| *other_row_id != row_id);
+        if self.row_by_hash.get(&hash) == Some(&row_id) {
             match other_rows.pop() {
-                Some(other) => self.row_by_hash.insert(hash, other),
+                Some(other_row_id) => self.row_by_hash.insert(hash, other_row_id),
                 None => self.row_by_hash.remove(&hash),
             };
         }
@@ -114,22 +115,22 @@ impl DedupIndex {
 
     /// Records which Raft groups a row contains. The bits are merged, because a row id can be
     /// reused after a rollback.
-    fn add_row(&mut self, row: i64, batch: &[(Partition, DedupRecord)]) {
-        let bits = batch.iter().fold(0, |all, (group, _)| all | group_bit(*group));
-        *self.groups_by_row.entry(row).or_default() |= bits;
+    fn add_row(&mut self, row_id: i64, batch: &[(Partition, DedupRecord)]) {
+        let bits = batch.iter().fold(0, |bitmap, (group, _)| bitmap | group_bit(*group));
+        *self.groups_by_row.entry(row_id).or_default() |= bits;
     }
 
-    fn remove_row(&mut self, row: i64) {
-        self.groups_by_row.remove(&row);
-        self.corrupt_rows.remove(&row);
+    fn remove_row(&mut self, row_id: i64) {
+        self.groups_by_row.remove(&row_id);
+        self.corrupt_rows.remove(&row_id);
     }
 
     /// Returns the next row ids that may contain the group's responses, and the row id to resume
     /// after, or `None` at the end.
     fn candidate_rows(&self, group: Partition, after: i64) -> (Vec<i64>, Option<i64>) {
-        let later = self.groups_by_row.range((Bound::Excluded(after), Bound::Unbounded));
+        let later_rows = self.groups_by_row.range((Bound::Excluded(after), Bound::Unbounded));
         let mut rows = Vec::new();
-        for (count, (row, bits)) in (1..).zip(later) {
+        for (count, (row, bits)) in (1..).zip(later_rows) {
             if bits & group_bit(group) != 0 {
                 rows.push(*row);
             }
@@ -165,23 +166,23 @@ impl DedupTable {
         let mut rows = select.query([])?;
         let mut index = self.write();
         while let Some(sql_row) = rows.next()? {
-            let row = sql_row.get(0)?;
+            let row_id = sql_row.get(0)?;
             let batch: ResponseBatch = match decode(
-                &checksum_context(row),
+                &checksum_context(row_id),
                 sql_row.get_ref(1)?.as_blob()?,
             ) {
                 Ok(batch) => batch,
                 Err(corruption) => {
-                    let corruption = decode_error(row, &corruption);
+                    let corruption = decode_error(row_id, &corruption);
                     tracing::error!(damage = %corruption, "strict tables cannot deduplicate all retries");
-                    index.corrupt_rows.insert(row, corruption);
-                    index.groups_by_row.insert(row, GroupBitmap::MAX);
+                    index.corrupt_rows.insert(row_id, corruption);
+                    index.groups_by_row.insert(row_id, GroupBitmap::MAX);
                     continue;
                 }
             };
-            index.add_row(row, &batch);
+            index.add_row(row_id, &batch);
             for (group, response) in batch {
-                index.add(self.hash(group, response.request_id), row);
+                index.add(self.hash(group, response.request_id), row_id);
             }
         }
         Ok(())
@@ -199,9 +200,9 @@ impl DedupTable {
     /// Deletes the unreadable rows. The Raft groups then fetch the responses from other members.
     pub fn delete_corrupt_rows(&self, connection: &Connection) -> rusqlite::Result<()> {
         let corrupt_rows = std::mem::take(&mut self.write().corrupt_rows);
-        for row in corrupt_rows.into_keys() {
-            self.write().remove_row(row);
-            connection.execute("DELETE FROM answers WHERE id = ?1", [row])?;
+        for row_id in corrupt_rows.into_keys() {
+            self.write().remove_row(row_id);
+            connection.execute("DELETE FROM answers WHERE id = ?1", [row_id])?;
         }
         Ok(())
     }
@@ -238,24 +239,25 @@ impl DedupTable {
         request_id: StrictRequestId,
     ) -> rusqlite::Result<Result<Option<DedupRecord>, StoreError>> {
         let hash = self.hash(group, request_id);
-        let rows: Vec<i64> = {
+        let row_ids: Vec<i64> = {
             let index = self.read();
-            let Some(newest) = index.row_by_hash.get(&hash) else {
+            let Some(newest_row_id) = index.row_by_hash.get(&hash) else {
                 let corruption = index.corrupt_rows.values().next();
                 return Ok(corruption.cloned().map_or(Ok(None), Err));
             };
-            let older = index.collisions.get(&hash).into_iter().flatten().rev();
-            std::iter::once(newest).chain(older).copied().collect()
+            let older_row_ids = index.collisions.get(&hash).into_iter().flatten().rev();
+            std::iter::once(newest_row_id).chain(older_row_ids).copied().collect()
         };
         let mut select = connection.prepare_cached("SELECT answers FROM answers WHERE id = ?1")?;
-        for row in rows {
-            // A missing row was either committed after this reader's snapshot or garbage-collected.
-            let mut sql_row = select.query([row])?;
+        for row_id in row_ids {
+            // Skip a missing row: it was either committed after this reader's snapshot or
+            // garbage-collected.
+            let mut sql_row = select.query([row_id])?;
             let Some(sql_row) = sql_row.next()? else { continue };
             let batch: ResponseBatch =
-                match decode(&checksum_context(row), sql_row.get_ref(0)?.as_blob()?) {
+                match decode(&checksum_context(row_id), sql_row.get_ref(0)?.as_blob()?) {
                     Ok(batch) => batch,
-                    Err(corruption) => return Ok(Err(decode_error(row, &corruption))),
+                    Err(corruption) => return Ok(Err(decode_error(row_id, &corruption))),
                 };
             let matches_request = |(response_group, response): &(Partition, DedupRecord)| {
                 (*response_group, response.request_id) == (group, request_id)
@@ -284,28 +286,29 @@ impl DedupTable {
     ) -> rusqlite::Result<Result<ResponsePage, StoreError>> {
         let _snapshot = connection.unchecked_transaction()?;
         let mut select = connection.prepare_cached("SELECT answers FROM answers WHERE id = ?1")?;
-        let (rows, next) = self.read().candidate_rows(group, after);
+        let (row_ids, next) = self.read().candidate_rows(group, after);
         let (mut responses, mut scanned_bytes, mut page_bytes) = (Vec::new(), 0, 0);
-        for row in rows {
-            // A missing row was either committed after this page's snapshot or garbage-collected.
-            let mut sql_row = select.query([row])?;
+        for row_id in row_ids {
+            // Skip a missing row: it was either committed after this page's snapshot or
+            // garbage-collected.
+            let mut sql_row = select.query([row_id])?;
             let Some(sql_row) = sql_row.next()? else { continue };
             let bytes = sql_row.get_ref(0)?.as_blob()?;
-            let batch: ResponseBatch = match decode(&checksum_context(row), bytes) {
+            let batch: ResponseBatch = match decode(&checksum_context(row_id), bytes) {
                 Ok(batch) => batch,
-                Err(corruption) => return Ok(Err(decode_error(row, &corruption))),
+                Err(corruption) => return Ok(Err(decode_error(row_id, &corruption))),
             };
             let (previous_len, average_bytes) = (responses.len(), bytes.len() / batch.len().max(1));
             let index = self.read();
             let group_responses =
                 batch.into_iter().filter(|(response_group, _)| *response_group == group);
-            let unexpired =
+            let unexpired_responses =
                 group_responses.filter(|(_, response)| index.is_unexpired(group, response));
-            responses.extend(unexpired.map(|(_, response)| response));
+            responses.extend(unexpired_responses.map(|(_, response)| response));
             scanned_bytes += bytes.len();
             page_bytes += (responses.len() - previous_len) * average_bytes;
             if scanned_bytes >= MAX_PAGE_READ_BYTES || page_bytes > max_bytes {
-                return Ok(Ok((responses, Some(row))));
+                return Ok(Ok((responses, Some(row_id))));
             }
         }
         Ok(Ok((responses, next)))
@@ -315,9 +318,10 @@ impl DedupTable {
 /// Writer-side state for appending to and garbage-collecting the deduplication table.
 #[derive(Debug, Default)]
 pub struct DedupWriter {
-    next_row: i64,
+    next_row_id: i64,
     gc_pass: Option<DedupGcPass>,
-    /// The number of expiry cutoff updates when the last garbage collection pass started.
+    /// The value of `DedupIndex::cutoff_updates` when the last garbage collection pass started. A
+    /// different value triggers the next pass.
     cutoff_updates: u64,
 }
 
@@ -333,9 +337,12 @@ pub struct DedupGcPass {
 impl DedupWriter {
     /// Creates a writer that appends after the last row of the deduplication table.
     pub fn new(connection: &Connection) -> rusqlite::Result<Self> {
-        let last: Option<i64> =
+        let max_row_id: Option<i64> =
             connection.query_row("SELECT max(id) FROM answers", [], |row| row.get(0))?;
-        Ok(DedupWriter { next_row: last.unwrap_or_default() + 1, ..DedupWriter::default() })
+        Ok(DedupWriter {
+            next_row_id: max_row_id.unwrap_or_default() + 1,
+            ..DedupWriter::default()
+        })
     }
 
     /// Appends responses to the deduplication table, and incrementally garbage-collects expired
@@ -348,23 +355,23 @@ impl DedupWriter {
         buffer: &mut Vec<u8>,
     ) -> rusqlite::Result<()> {
         for batch in responses.chunks(MAX_RESPONSES_PER_ROW) {
-            let row = self.next_row;
-            encode(&checksum_context(row), &batch, buffer);
-            let insert = statements.insert_responses.get()?;
-            insert.execute((row, &buffer[..]))?;
-            self.next_row += 1;
+            let row_id = self.next_row_id;
+            encode(&checksum_context(row_id), &batch, buffer);
+            let insert = statements.insert_dedup_row.get()?;
+            insert.execute((row_id, &buffer[..]))?;
+            self.next_row_id += 1;
             // Index the row before the commit makes it visible to readers.
             let mut index = table.write();
-            index.add_row(row, batch);
+            index.add_row(row_id, batch);
             for (group, response) in batch {
-                index.add(table.hash(*group, response.request_id), row);
+                index.add(table.hash(*group, response.request_id), row_id);
             }
             if self.gc_pass.is_none() && self.cutoff_updates != index.cutoff_updates {
                 self.cutoff_updates = index.cutoff_updates;
                 self.gc_pass = Some(DedupGcPass::default());
             }
             drop(index);
-            // Collect two old rows per new row. With only one, the pass would never catch up.
+            // Garbage-collect two old rows per inserted row, so that collection outpaces insertion.
             for _ in 0..2 {
                 if let Some(gc_pass) = &mut self.gc_pass
                     && !gc_pass.collect_next_row(statements, table, buffer)?
@@ -386,7 +393,7 @@ impl DedupGcPass {
         table: &DedupTable,
         buffer: &mut Vec<u8>,
     ) -> rusqlite::Result<bool> {
-        let next = statements.select_next_responses.get()?;
+        let next = statements.select_next_dedup_row.get()?;
         let next: Option<(i64, Vec<u8>)> = next
             .query_row([self.last_visited_row], |row| Ok((row.get(0)?, row.get(1)?)))
             .optional()?;
@@ -399,17 +406,17 @@ impl DedupGcPass {
             return Ok(true);
         };
         let mut index = table.write();
-        let (live, expired): (ResponseBatch, ResponseBatch) =
+        let (live_responses, expired_responses): (ResponseBatch, ResponseBatch) =
             batch.into_iter().partition(|(group, response)| index.is_unexpired(*group, response));
-        if expired.len() <= live.len() {
+        if expired_responses.len() <= live_responses.len() {
             return Ok(true);
         }
-        for (group, response) in &expired {
+        for (group, response) in &expired_responses {
             index.remove(table.hash(*group, response.request_id), row);
         }
         let connection = statements.connection;
-        if !live.is_empty() {
-            encode(&checksum_context(row), &live, buffer);
+        if !live_responses.is_empty() {
+            encode(&checksum_context(row), &live_responses, buffer);
             return connection
                 .prepare_cached("UPDATE answers SET answers = ?2 WHERE id = ?1")?
                 .execute((row, &buffer[..]))

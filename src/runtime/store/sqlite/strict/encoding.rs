@@ -42,7 +42,7 @@ pub fn encode<T: Serialize>(context: &[u8], value: &T, buffer: &mut Vec<u8>) {
         });
         match result {
             Ok(()) => break,
-            Err(newer) => version = newer.since,
+            Err(version_error) => version = version_error.since,
         }
     }
     let crc = checksum(context, buffer[0], &buffer[HEADER_BYTES..]);
@@ -61,8 +61,10 @@ pub fn decode<T: DeserializeOwned>(context: &[u8], bytes: &[u8]) -> Result<T, Ro
     }
     match u32::from(version) {
         0..MIN_FORMAT_VERSION => Err(RowDecodeError::UnknownVersion(version)),
-        newer if newer > format::NEWEST => Err(RowDecodeError::NewerFormat(version)),
-        supported => Ok(format::decode(value, supported)?),
+        newer_version if newer_version > format::NEWEST => {
+            Err(RowDecodeError::NewerFormat(version))
+        }
+        supported_version => Ok(format::decode(value, supported_version)?),
     }
 }
 
@@ -89,7 +91,7 @@ struct StoredItem {
 
 /// Encodes a strict-table item into `buffer`, with a checksum that also covers its key.
 pub fn encode_item(key: &ItemKey, item: &Item, buffer: &mut Vec<u8>) {
-    let stored = StoredItemRef {
+    let stored_item = StoredItemRef {
         version: item.version,
         expires_at_us: item.expires_at_us,
         written_us: item.written_us,
@@ -97,18 +99,18 @@ pub fn encode_item(key: &ItemKey, item: &Item, buffer: &mut Vec<u8>) {
         state: &item.state,
         value: &item.value,
     };
-    encode(key.as_bytes(), &stored, buffer);
+    encode(key.as_bytes(), &stored_item, buffer);
 }
 
 /// Decodes the stored row of the strict-table item `key`.
 pub fn decode_item(key: &ItemKey, bytes: &[u8]) -> Result<Item, RowDecodeError> {
-    let stored: StoredItem = decode(key.as_bytes(), bytes)?;
+    let stored_item: StoredItem = decode(key.as_bytes(), bytes)?;
     Ok(Item {
-        version: stored.version,
-        value: stored.value,
-        content_type: stored.content_type,
-        expires_at_us: stored.expires_at_us,
-        written_us: stored.written_us,
-        state: stored.state,
+        version: stored_item.version,
+        value: stored_item.value,
+        content_type: stored_item.content_type,
+        expires_at_us: stored_item.expires_at_us,
+        written_us: stored_item.written_us,
+        state: stored_item.state,
     })
 }

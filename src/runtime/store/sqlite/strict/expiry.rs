@@ -21,9 +21,9 @@ pub struct ExpiryIndex {
 
 impl ExpiryIndex {
     pub fn load(connection: &Connection) -> rusqlite::Result<Self> {
-        let may_have_entries = "SELECT EXISTS(SELECT 1 FROM ends)";
+        let exists_sql = "SELECT EXISTS(SELECT 1 FROM ends)";
         Ok(ExpiryIndex {
-            may_have_entries: connection.query_row(may_have_entries, [], |row| row.get(0))?,
+            may_have_entries: connection.query_row(exists_sql, [], |row| row.get(0))?,
         })
     }
 
@@ -36,7 +36,8 @@ impl ExpiryIndex {
     ) -> rusqlite::Result<()> {
         if let Some(expires_at_us) = expires_at_us {
             self.may_have_entries = true;
-            // Clamping is harmless: `i64::MAX` microseconds is about 292,000 years.
+            // Clamp the time to SQLite's signed integer range, which is harmless: `i64::MAX`
+            // microseconds is about 292,000 years.
             let expires_at_us = i64::try_from(expires_at_us).unwrap_or(i64::MAX);
             let sql = "INSERT OR REPLACE INTO ends(id, ends_us) VALUES(?1, ?2)";
             connection.prepare_cached(sql)?.execute((id, expires_at_us))?;

@@ -27,14 +27,15 @@ pub fn wait_for_batch(queue: &Queue<WriterJob>, jobs: &mut VecDeque<WriterJob>) 
     let stopwatch = Stopwatch::start();
     let mut bytes: usize = jobs.iter().map(|job| job.request.size_bytes()).sum();
     while jobs.len() < MAX_WRITE_BATCH_SIZE && bytes < MAX_BATCH_BYTES {
-        let remaining = MAX_COMMIT_DELAY.checked_sub(Duration::from_nanos(stopwatch.elapsed_ns()));
+        let remaining_delay =
+            MAX_COMMIT_DELAY.checked_sub(Duration::from_nanos(stopwatch.elapsed_ns()));
         let previous_len = jobs.len();
-        let received = remaining.is_some_and(|remaining| {
+        let has_new_jobs = remaining_delay.is_some_and(|remaining_delay| {
             let max_jobs = MAX_WRITE_BATCH_SIZE - previous_len;
-            queue.pop_batch_timeout(remaining, max_jobs, jobs)
+            queue.pop_batch_timeout(remaining_delay, max_jobs, jobs)
         });
         let mut new_jobs = jobs.range(previous_len..);
-        if !received || !new_jobs.all(|job| job.request.is_deferrable()) {
+        if !has_new_jobs || !new_jobs.all(|job| job.request.is_deferrable()) {
             return;
         }
         let new_jobs = jobs.range(previous_len..);

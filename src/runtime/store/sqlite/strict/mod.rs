@@ -44,8 +44,8 @@ use super::{
 use crate::ReplyCallback;
 use crate::strict::unknown_group_error;
 
-/// Maximum number of requests queued while the strict store is being created. Few are expected,
-/// because the first of them bootstraps the Raft groups.
+/// Maximum number of requests queued while the store for strict tables is being created. Few are
+/// expected, because no Raft group exists until the store does.
 const MAX_PENDING_REQUESTS: usize = 1024;
 
 /// Returns the directory of the nested store for strict tables.
@@ -71,15 +71,16 @@ enum StrictStoreState {
     NotCreated,
     /// A background thread is creating the strict store. Requests are queued until it finishes.
     Creating {
-        pending: Vec<(StrictStoreRequest, Responder)>,
+        pending_requests: Vec<(StrictStoreRequest, Responder)>,
         thread: Option<JoinHandle<()>>,
     },
     Open,
     Closed,
 }
 
-/// For the main store, opens its nested strict store, or returns `None` if there is none. For the
-/// strict store itself, prepares its tables. `first_file` is file 0 of the store being opened.
+/// If `kind` is `Main`, opens the nested store for strict tables, or returns `None` if there is
+/// none. If `kind` is `Strict`, prepares that store's SQL tables and returns `None`. `first_file`
+/// is database file 0 of the store being opened.
 pub fn open_or_prepare(
     first_file: &Connection,
     dedup_table: &DedupTable,
@@ -154,8 +155,8 @@ fn open_at(data_dir: PathBuf, options: &StoreOptions) -> Result<Arc<SqliteStore>
         },
         StoreKind::Strict,
     )?;
-    // No rebuild is needed: a replaced store has a new store id, so the Raft groups restore its
-    // data.
+    // Clear the rebuild flag: a replaced store has a new store id, so the Raft groups restore its
+    // data by snapshot transfer.
     if store.needs_rebuild()
         && let Err(error) = store.mark_rebuilt()
     {
@@ -179,13 +180,13 @@ fn prepare_strict_file(connection: &Connection, dedup_table: &DedupTable) -> rus
     connection.execute_batch(change_records::SCHEMA)?;
     dedup_table.load(connection)?;
     // Corrupt group state is ignored here. It is reported when the Raft groups are loaded.
-    if let Ok(mut groups) = StrictWriterState::load(connection)? {
+    if let Ok(mut writer_state) = StrictWriterState::load(connection)? {
         let transaction = connection.unchecked_transaction()?;
-        if dedup_table.has_corrupt_rows() && groups.mark_responses_missing(connection)? {
+        if dedup_table.has_corrupt_rows() && writer_state.mark_dedup_records_missing(connection)? {
             dedup_table.delete_corrupt_rows(connection)?;
         }
         transaction.commit()?;
-        dedup_table.update_cutoffs(groups.dedup_cutoffs());
+        dedup_table.update_cutoffs(writer_state.dedup_cutoffs());
     }
     Ok(())
 }
@@ -226,18 +227,18 @@ impl LazyStrictStore {
     }
 
     /// Submits a request to the strict store. The first bootstrap request creates the store.
-    pub fn submit(&self, request: StrictStoreRequest, done: ReplyCallback) {
+    pub fn submit(&self, request: StrictStoreRequest, callback: ReplyCallback) {
         if let Some(store) = self.get() {
-            return store.dispatch_strict(request, Responder(Some(done)));
+            return store.dispatch_strict(request, Responder(Some(callback)));
         }
-        let responder = Responder(Some(done));
+        let responder = Responder(Some(callback));
         let mut state = self.0.state();
         let error = match &mut *state {
             StrictStoreState::NotCreated => match request {
                 StrictStoreRequest::SaveBootstrap { .. } => match self.0.clone().spawn_creation() {
                     Ok(thread) => {
                         *state = StrictStoreState::Creating {
-                            pending: vec![(request, responder)],
+                            pending_requests: vec![(request, responder)],
                             thread: Some(thread),
                         };
                         return;
@@ -268,8 +269,10 @@ impl LazyStrictStore {
                     return responder.send(Ok(empty_reply));
                 }
             },
-            StrictStoreState::Creating { pending, .. } if pending.len() < MAX_PENDING_REQUESTS => {
-                pending.push((request, responder));
+            StrictStoreState::Creating { pending_requests, .. }
+                if pending_requests.len() < MAX_PENDING_REQUESTS =>
+            {
+                pending_requests.push((request, responder));
                 return;
             }
             StrictStoreState::Creating { .. } => StoreError::Overloaded,
@@ -296,8 +299,8 @@ impl LazyStrictStore {
     pub fn shut_down(&self, clean: bool) {
         let previous_state = std::mem::replace(&mut *self.0.state(), StrictStoreState::Closed);
         self.0.creation_finished.notify_all();
-        if let StrictStoreState::Creating { pending, thread } = previous_state {
-            drop(pending);
+        if let StrictStoreState::Creating { pending_requests, thread } = previous_state {
+            drop(pending_requests);
             let thread = thread.filter(|thread| thread.thread().id() != thread::current().id());
             if thread.is_some_and(|thread| thread.join().is_err()) {
                 tracing::error!("the thread creating the strict store panicked");
@@ -328,15 +331,15 @@ impl StrictStoreCell {
                 tracing::error!(%error, "failed to create the store for strict tables");
                 let state = std::mem::replace(&mut *self.state(), StrictStoreState::NotCreated);
                 self.creation_finished.notify_all();
-                let pending = match state {
-                    StrictStoreState::Creating { pending, .. } => pending,
+                let pending_requests = match state {
+                    StrictStoreState::Creating { pending_requests, .. } => pending_requests,
                     StrictStoreState::Closed => {
                         *self.state() = StrictStoreState::Closed;
                         return;
                     }
                     StrictStoreState::NotCreated | StrictStoreState::Open => return,
                 };
-                for (_, responder) in pending {
+                for (_, responder) in pending_requests {
                     responder.send(Err(error.clone()));
                 }
             }
@@ -349,13 +352,13 @@ impl StrictStoreCell {
             OpenError::Sqlite { source, .. } => file::to_store_error(source),
             _ => StoreError::Io(error.to_string()),
         })?;
-        // Record the strict store in the main store only after it exists, and before any data is
-        // written to it.
+        // Mark the main store as having strict tables. This must happen after the strict store is
+        // created and before the strict store receives any data.
         let (sender, receiver) = mpsc::sync_channel(1);
-        let done: ReplyCallback = Box::new(move |reply| drop(sender.send(reply)));
+        let callback: ReplyCallback = Box::new(move |reply| drop(sender.send(reply)));
         let job = WriterJob {
             request: WriterRequest::Write(WriteOp::EnableStrictTables),
-            responder: Responder(Some(done)),
+            responder: Responder(Some(callback)),
         };
         if self.main_write_queue.push(job, 0).is_err() {
             return Err(StoreError::Overloaded);
@@ -368,20 +371,22 @@ impl StrictStoreCell {
     fn drain_pending(&self, store: Arc<SqliteStore>) {
         loop {
             let mut state = self.state();
-            let pending = match &mut *state {
-                StrictStoreState::Creating { pending, .. } => std::mem::take(pending),
+            let pending_requests = match &mut *state {
+                StrictStoreState::Creating { pending_requests, .. } => {
+                    std::mem::take(pending_requests)
+                }
                 _ => {
                     drop(state);
                     return store.shut_down(true);
                 }
             };
-            if pending.is_empty() {
+            if pending_requests.is_empty() {
                 self.store.get_or_init(|| store);
                 *state = StrictStoreState::Open;
                 return self.creation_finished.notify_all();
             }
             drop(state);
-            for (request, responder) in pending {
+            for (request, responder) in pending_requests {
                 store.dispatch_strict(request, responder);
             }
         }
@@ -413,9 +418,13 @@ impl SqliteStore {
     /// Loads the store id, bootstrap record and Raft groups through the writer thread. Blocks.
     fn load_stored_node(&self) -> Result<StoredNode, StoreError> {
         let (sender, receiver) = mpsc::sync_channel(1);
-        let done: ReplyCallback = Box::new(move |reply| drop(sender.send(reply)));
+        let callback: ReplyCallback = Box::new(move |reply| drop(sender.send(reply)));
         let ordered_read = OrderedRead::Strict(StrictOrderedRead::StoredNode);
-        self.enqueue_writer_job(0, WriterRequest::OrderedRead(ordered_read), Responder(Some(done)));
+        self.enqueue_writer_job(
+            0,
+            WriterRequest::OrderedRead(ordered_read),
+            Responder(Some(callback)),
+        );
         match receiver.recv().unwrap_or_else(|_| Err(closed_error()))? {
             StoreReply::Strict(StrictStoreReply::StoredNode(stored_node)) => Ok(*stored_node),
             other => unreachable!("unexpected reply from the writer: {other:?}"),
@@ -430,7 +439,7 @@ impl SqliteStore {
             }
             Err(other) => other,
         };
-        let work =
+        let writer_request =
             match request {
                 StrictStoreRequest::Read { group, key, request_id } => {
                     return self.enqueue_read(ReadQuery::StrictRead {
@@ -440,15 +449,13 @@ impl SqliteStore {
                         responder,
                     });
                 }
-                StrictStoreRequest::SaveBootstrap {
-                    bootstrap_record: bootstrap,
-                    groups,
-                    version_offset,
-                } => WriterRequest::Write(WriteOp::Strict(StrictWrite::Bootstrap {
-                    bootstrap,
-                    groups,
-                    offset: version_offset,
-                })),
+                StrictStoreRequest::SaveBootstrap { bootstrap_record, groups, version_offset } => {
+                    WriterRequest::Write(WriteOp::Strict(StrictWrite::Bootstrap {
+                        bootstrap_record,
+                        groups,
+                        version_offset,
+                    }))
+                }
                 StrictStoreRequest::Commit(commit) => {
                     WriterRequest::Write(WriteOp::Strict(StrictWrite::commit(commit)))
                 }
@@ -470,7 +477,7 @@ impl SqliteStore {
                 ),
                 other => unreachable!("{other:?} is a bulk read"),
             };
-        self.enqueue_writer_job(0, work, responder);
+        self.enqueue_writer_job(0, writer_request, responder);
     }
 }
 
@@ -488,14 +495,14 @@ impl SharedState {
             return Err(unknown_group_error(group));
         }
         let item = self.read_row(connection, item, encoding::decode_item)?;
-        // Read the deduplication table after the item, so that it is at least as recent as the
-        // item.
-        let response = match request_id
+        // Read the deduplication table after the item, so that the table reflects every write that
+        // the item does.
+        let dedup_record = match request_id
             .map(|request_id| self.dedup_table.find(connection, group, request_id))
         {
             None => None,
             Some(result) => result.map_err(|error| self.handle_sqlite_error(0, &error))??,
         };
-        Ok(StoreReply::Strict(StrictStoreReply::Item { item, dedup_record: response }))
+        Ok(StoreReply::Strict(StrictStoreReply::Item { item, dedup_record }))
     }
 }

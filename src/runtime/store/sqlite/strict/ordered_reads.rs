@@ -34,20 +34,20 @@ impl StrictOrderedRead {
         shared: &SharedState,
     ) -> rusqlite::Result<StoreResult> {
         let connection = writer.statements.connection;
-        let groups = match writer.strict_state()? {
-            Ok(groups) => groups,
+        let strict_state = match writer.strict_state()? {
+            Ok(strict_state) => strict_state,
             Err(error) => return Ok(Err(error)),
         };
         match self {
             StrictOrderedRead::LogEntries { group, from, max_bytes } => {
-                groups.read_log_entries(connection, *group, *from, *max_bytes)
+                strict_state.read_log_entries(connection, *group, *from, *max_bytes)
             }
             StrictOrderedRead::Expirations { from_us, limit } => {
                 let expirations = expiry::next_expirations(connection, *from_us, *limit)?;
                 Ok(Ok(StoreReply::Strict(StrictStoreReply::Expiries(expirations))))
             }
             StrictOrderedRead::StoredNode => {
-                let stored_node = groups.stored_node(connection, shared.incarnation())?;
+                let stored_node = strict_state.stored_node(connection, shared.incarnation())?;
                 Ok(stored_node.map(|stored_node| {
                     StoreReply::Strict(StrictStoreReply::StoredNode(Box::new(stored_node)))
                 }))

@@ -49,8 +49,9 @@ pub const INSERT_ENTRY_SQL: &str =
 
 /// Number of compacted log entries deleted per batch, which takes a few milliseconds.
 const DELETE_BATCH_SIZE: usize = 4_096;
-/// The log table is truncated and rewritten if no more than this many entries are live. That is
-/// cheaper than deleting four times as many rows.
+/// Maximum number of live Raft log entries for which compaction truncates the SQL table and
+/// reinserts them. Up to this count, that is cheaper than deleting a batch of compacted rows
+/// individually.
 const MAX_REWRITTEN_ENTRIES: usize = DELETE_BATCH_SIZE / 4;
 const MAX_REWRITTEN_BYTES: usize = 2 << 20;
 /// Once this many bytes of log entries have accumulated, compacted entries are deleted without
@@ -74,12 +75,12 @@ struct GroupMetadata {
 }
 
 impl GroupMetadata {
-    /// Returns the index and term of the last applied entry, and the higher of the two stored
-    /// version offsets.
+    /// Returns the index and term of the last applied entry, and the version offset (item version
+    /// minus log index): the higher of the offsets in `position` and `self`.
     fn applied_and_offset(&self, position: Option<AppliedPosition>) -> ((Index, Term), u64) {
-        let (entry, offset) =
+        let (entry, version_offset) =
             position.map_or(((0, 0), 0), |applied| (applied.last_applied, applied.version_offset));
-        (entry, offset.max(self.version_offset))
+        (entry, version_offset.max(self.version_offset))
     }
 }
 
@@ -143,7 +144,7 @@ fn missing_entry_error(group: Partition, index: Index) -> StoreError {
 /// reports corruption.
 pub fn load(connection: &Connection) -> rusqlite::Result<Result<RaftLogStore, StoreError>> {
     let applied_indexes = match applied_index::load(connection)? {
-        Ok(loaded) => loaded,
+        Ok(applied_indexes) => applied_indexes,
         Err(corruption) => {
             return Ok(Err(decode_error(&"applied indexes of Raft groups", &corruption)));
         }
@@ -198,9 +199,9 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<RaftLogStore, St
         log.row_ids.push_back(id);
     }
     logs.next_row_id += 1;
-    let incomplete =
+    let incomplete_group =
         logs.groups.iter().find(|(_, log)| log.last_index() < log.group.state.applied.0);
-    if let Some((group, log)) = incomplete {
+    if let Some((group, log)) = incomplete_group {
         return Ok(Err(missing_entry_error(*group, log.last_index() + 1)));
     }
     Ok(Ok(logs))
@@ -256,7 +257,7 @@ impl RaftLogStore {
         connection: &Connection,
         bootstrap_record: &Bytes,
         groups: &[(Partition, Membership)],
-        offset: u64,
+        version_offset: u64,
     ) -> rusqlite::Result<()> {
         let mut buffer = Vec::new();
         encode(BOOTSTRAP_RECORD_NAME.as_bytes(), bootstrap_record, &mut buffer);
@@ -265,7 +266,7 @@ impl RaftLogStore {
             .execute((BOOTSTRAP_RECORD_NAME, &buffer[..]))?;
         for (group, members) in groups {
             if !self.groups.contains_key(group) {
-                let log = GroupLog::new(GroupRecord::bootstrap(members.clone(), offset));
+                let log = GroupLog::new(GroupRecord::bootstrap(members.clone(), version_offset));
                 self.groups.insert(*group, log);
                 self.persist_metadata(connection, *group, &mut buffer)?;
             }
@@ -314,7 +315,10 @@ impl RaftLogStore {
 
     /// Marks all Raft groups as needing their deduplication table from peers. Returns false,
     /// without changing anything, if any group has a single voter.
-    pub fn mark_responses_missing(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
+    pub fn mark_dedup_records_missing(
+        &mut self,
+        connection: &Connection,
+    ) -> rusqlite::Result<bool> {
         if self.groups.values().any(|log| log.group.state.members.voters.len() == 1) {
             return Ok(false);
         }
@@ -341,10 +345,10 @@ impl RaftLogStore {
         entries: &[Arc<Entry>],
         buffer: &mut Vec<u8>,
     ) -> rusqlite::Result<()> {
-        let (Some(first), Some(log)) = (entries.first(), self.groups.get_mut(&group)) else {
+        let (Some(first_entry), Some(log)) = (entries.first(), self.groups.get_mut(&group)) else {
             return Ok(());
         };
-        let retained_count = (first.index - log.first_index) as usize;
+        let retained_count = (first_entry.index - log.first_index) as usize;
         for id in log.row_ids.drain(retained_count..) {
             statements.connection.prepare_cached("DELETE FROM log WHERE id = ?1")?.execute([id])?;
         }
@@ -372,14 +376,14 @@ impl RaftLogStore {
         let Some(log) = self.groups.get_mut(&group) else {
             return Ok(());
         };
-        let first = index + 1;
+        let new_first_index = index + 1;
         let count = if keep_suffix {
-            (first.saturating_sub(log.first_index) as usize).min(log.row_ids.len())
+            (new_first_index.saturating_sub(log.first_index) as usize).min(log.row_ids.len())
         } else {
             log.row_ids.len()
         };
         self.compacted_rows.extend(log.row_ids.drain(..count));
-        log.first_index = first;
+        log.first_index = new_first_index;
         while !self.compacted_rows.is_empty() {
             self.delete_compacted_rows(connection)?;
         }
@@ -392,13 +396,13 @@ impl RaftLogStore {
         &mut self,
         connection: &Connection,
         group: Partition,
-        before: Index,
+        before_index: Index,
         bytes: usize,
     ) -> rusqlite::Result<()> {
         self.compacted_bytes += bytes;
         if let Some(log) = self.groups.get_mut(&group) {
-            let before = before.min(log.group.state.applied.0 + 1);
-            let count = before.saturating_sub(log.first_index) as usize;
+            let before_index = before_index.min(log.group.state.applied.0 + 1);
+            let count = before_index.saturating_sub(log.first_index) as usize;
             self.compacted_rows.extend(log.row_ids.drain(..count));
             log.first_index += count as Index;
         }
@@ -410,18 +414,19 @@ impl RaftLogStore {
         Ok(())
     }
 
-    /// Removes all compacted entries by truncating the table and reinserting the live ones. Returns
-    /// false if that is not worthwhile. SQLite rewrites each page from which it deletes a row, but
-    /// no page of a truncated table.
+    /// Removes all compacted log entries by truncating the SQL table and reinserting the live
+    /// entries, which avoids the page writes of row-by-row deletion. Returns false, without
+    /// changes, if the live entries are too many or too large, or if the compacted entries do not
+    /// make up about one batch.
     fn try_rewrite_table(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
-        let count: usize = self.groups.values().map(|log| log.row_ids.len()).sum();
+        let live_count: usize = self.groups.values().map(|log| log.row_ids.len()).sum();
         let is_single_batch =
             (DELETE_BATCH_SIZE..2 * DELETE_BATCH_SIZE).contains(&self.compacted_rows.len());
-        if count > MAX_REWRITTEN_ENTRIES || !is_single_batch {
+        if live_count > MAX_REWRITTEN_ENTRIES || !is_single_batch {
             return Ok(false);
         }
         let mut select = connection.prepare_cached("SELECT entry FROM log WHERE id = ?1")?;
-        let (mut live_entries, mut bytes) = (Vec::with_capacity(count), 0);
+        let (mut live_entries, mut bytes) = (Vec::with_capacity(live_count), 0);
         for (group, log) in &self.groups {
             for (id, index) in log.row_ids.iter().zip(log.first_index..) {
                 let result = select.query_row([id], |row| row.get::<_, Vec<u8>>(0));
@@ -455,8 +460,8 @@ impl RaftLogStore {
         self.compacted_rows.sort_unstable();
         let count = self.compacted_rows.len().min(DELETE_BATCH_SIZE);
         let mut delete = connection.prepare_cached("DELETE FROM log WHERE id BETWEEN ?1 AND ?2")?;
-        for run in self.compacted_rows[..count].chunk_by(|id, next| *next == id + 1) {
-            delete.execute((run[0], run[run.len() - 1]))?;
+        for consecutive_ids in self.compacted_rows[..count].chunk_by(|id, next| *next == id + 1) {
+            delete.execute((consecutive_ids[0], consecutive_ids[consecutive_ids.len() - 1]))?;
         }
         self.compacted_rows.drain(..count);
         Ok(())
@@ -474,12 +479,12 @@ impl RaftLogStore {
         let Some(log) = self.groups.get(&group) else {
             return Ok(Err(crate::strict::unknown_group_error(group)));
         };
-        let Some(skipped) = from.checked_sub(log.first_index) else {
+        let Some(skip_count) = from.checked_sub(log.first_index) else {
             return Ok(Ok(Vec::new()));
         };
         let mut select = connection.prepare_cached("SELECT entry FROM log WHERE id = ?1")?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        for (id, index) in log.row_ids.iter().skip(skipped as usize).zip(from..) {
+        for (id, index) in log.row_ids.iter().skip(skip_count as usize).zip(from..) {
             let mut rows = select.query([id])?;
             let Some(row) = rows.next()? else {
                 return Ok(Err(missing_entry_error(group, index)));
@@ -523,12 +528,12 @@ impl RaftLogStore {
         let mut groups = Vec::new();
         for (partition, log) in &self.groups {
             let first_unapplied = log.group.state.applied.0 + 1;
-            let unapplied =
+            let unapplied_entries =
                 match self.read_entries(connection, *partition, first_unapplied, usize::MAX)? {
-                    Ok(unapplied) => unapplied,
+                    Ok(unapplied_entries) => unapplied_entries,
                     Err(error) => return Ok(Err(error)),
                 };
-            groups.push(log.group.to_stored_group(*partition, log.first_index, unapplied));
+            groups.push(log.group.to_stored_group(*partition, log.first_index, unapplied_entries));
         }
         Ok(Ok(StoredNode { store_id, bootstrap_record, groups }))
     }

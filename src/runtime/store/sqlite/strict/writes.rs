@@ -31,9 +31,9 @@ use crate::strict::{GroupRecord, entry_size_bytes, unknown_group_error};
 /// A write queued for the strict store's writer thread.
 pub enum StrictWrite {
     Bootstrap {
-        bootstrap: Bytes,
+        bootstrap_record: Bytes,
         groups: Vec<(Partition, Membership)>,
-        offset: u64,
+        version_offset: u64,
     },
     Commit {
         commit: Commit,
@@ -61,8 +61,8 @@ impl StrictWrite {
     /// Returns the write's approximate size in memory.
     pub fn size_bytes(&self) -> usize {
         match self {
-            StrictWrite::Bootstrap { bootstrap, groups, .. } => {
-                bootstrap.len() + groups.len() * 200
+            StrictWrite::Bootstrap { bootstrap_record, groups, .. } => {
+                bootstrap_record.len() + groups.len() * 200
             }
             StrictWrite::Commit { bytes, .. } => *bytes,
             StrictWrite::ExpireChangeRecords(retention) => retention.tables.len() * 16,
@@ -144,8 +144,11 @@ impl StrictWriterState {
 
     /// Marks all Raft groups as needing their deduplication table from peers. Returns false if any
     /// group has no peers.
-    pub fn mark_responses_missing(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
-        self.logs.mark_responses_missing(connection)
+    pub fn mark_dedup_records_missing(
+        &mut self,
+        connection: &Connection,
+    ) -> rusqlite::Result<bool> {
+        self.logs.mark_dedup_records_missing(connection)
     }
 
     /// Returns each Raft group's expiry cutoff for deduplicated responses.
@@ -208,22 +211,23 @@ impl RowUpdate {
 pub struct StrictBatch {
     /// The latest pending update of each item.
     items: BTreeMap<(Partition, ItemKey), RowUpdate>,
-    responses: Vec<(Partition, DedupRecord)>,
+    dedup_records: Vec<(Partition, DedupRecord)>,
     /// Change records received in snapshot chunks.
     change_records: Vec<(Partition, Vec<ChangeRecord>)>,
     /// The Raft groups that applied entries, with their new applied positions, in order of
     /// application.
     advanced_groups: Vec<(Partition, AppliedPosition)>,
-    /// New response expiry cutoffs of Raft groups that were bootstrapped or expired responses.
+    /// The deduplication expiry cutoffs that this transaction initialized or advanced, by Raft
+    /// group.
     pub dedup_cutoffs: Vec<(Partition, u64)>,
 }
 
 /// The strict-table rows that a transaction inserts and deletes.
 #[derive(Default)]
 pub struct StrictRowChanges {
-    pub inserted: Vec<UnindexedEntry>,
+    pub inserted_rows: Vec<UnindexedEntry>,
     /// Row id, partition and key of each row to delete.
-    pub deleted: Vec<(i64, Partition, ItemKey)>,
+    pub deleted_rows: Vec<(i64, Partition, ItemKey)>,
     pub had_index_miss: bool,
 }
 
@@ -231,50 +235,57 @@ impl StrictBatch {
     /// Executes a write. Item updates are buffered until [`StrictBatch::flush`].
     pub fn execute(
         &mut self,
-        change: &StrictWrite,
+        write: &StrictWrite,
         writer: &mut WriterState<'_>,
         shared: &SharedState,
     ) -> rusqlite::Result<StoreResult> {
         if let Err(error) = writer.strict_state()? {
             return Ok(Err(error));
         }
-        let WriterState { statements, strict_state: Some(groups), buffer, .. } = writer else {
+        let WriterState { statements, strict_state: Some(strict_state), buffer, .. } = writer
+        else {
             unreachable!("the writer state was just loaded");
         };
-        let done = Ok(Ok(StoreReply::Strict(StrictStoreReply::Done)));
-        let (commit, bytes) = match change {
+        let done_reply = Ok(Ok(StoreReply::Strict(StrictStoreReply::Done)));
+        let (commit, bytes) = match write {
             StrictWrite::Commit { commit, bytes } => (commit, *bytes),
-            StrictWrite::Bootstrap { bootstrap, groups: new_groups, offset } => {
-                let logs = &mut groups.logs;
-                logs.bootstrap(statements.connection, bootstrap, new_groups, *offset)?;
-                self.dedup_cutoffs = groups.dedup_cutoffs();
-                return done;
+            StrictWrite::Bootstrap { bootstrap_record, groups: new_groups, version_offset } => {
+                let logs = &mut strict_state.logs;
+                logs.bootstrap(
+                    statements.connection,
+                    bootstrap_record,
+                    new_groups,
+                    *version_offset,
+                )?;
+                self.dedup_cutoffs = strict_state.dedup_cutoffs();
+                return done_reply;
             }
             StrictWrite::ExpireChangeRecords(retention) => {
-                let StrictWriterState { logs, next_retention_group, .. } = groups;
+                let StrictWriterState { logs, next_retention_group, .. } = strict_state;
                 change_records::expire_records(
                     statements.connection,
                     logs,
                     next_retention_group,
                     retention,
                 )?;
-                return done;
+                return done_reply;
             }
             StrictWrite::CollectGarbage => {
-                let has_more = groups.collect_garbage(statements, &shared.dedup_table, buffer)?;
-                let more = Ok(Ok(StoreReply::Strict(StrictStoreReply::MoreGarbage)));
-                return if has_more { more } else { done };
+                let has_more =
+                    strict_state.collect_garbage(statements, &shared.dedup_table, buffer)?;
+                let more_garbage_reply = Ok(Ok(StoreReply::Strict(StrictStoreReply::MoreGarbage)));
+                return if has_more { more_garbage_reply } else { done_reply };
             }
         };
         let group = commit.group;
-        let Some(group_log) = groups.logs.groups.get_mut(&group) else {
+        let Some(group_log) = strict_state.logs.groups.get_mut(&group) else {
             return Ok(Err(unknown_group_error(group)));
         };
         if let Err(error) = group_log.group.validate_commit(commit, group_log.last_index()) {
             return Ok(Err(error));
         }
         let metadata_changed = self.apply(&mut group_log.group, commit);
-        let logs = &mut groups.logs;
+        let logs = &mut strict_state.logs;
         if metadata_changed {
             logs.persist_metadata(statements.connection, group, buffer)?;
         }
@@ -286,7 +297,7 @@ impl StrictBatch {
         }
         logs.append(statements, group, &commit.append, buffer)?;
         logs.compact(statements.connection, group, commit.compact_before, bytes)?;
-        done
+        done_reply
     }
 
     /// Applies a commit to the group's state, and buffers its item updates and responses. Returns
@@ -301,21 +312,22 @@ impl StrictBatch {
             self.install_snapshot_chunk(partition, snapshot_chunk);
         }
         for entry in &commit.apply {
-            let applied = group.apply(entry);
-            metadata_changed |= applied.changes_metadata();
-            if let apply::ApplyEffect::Drop(dropped) = applied {
-                let deleted = dropped.keys.iter();
-                let deleted = deleted.map(|key| ((partition, key.clone()), RowUpdate::Deleted));
-                self.items.extend(deleted);
+            let apply_effect = group.apply(entry);
+            metadata_changed |= apply_effect.changes_metadata();
+            if let apply::ApplyEffect::Drop(dropped_rows) = apply_effect {
+                let deletions = dropped_rows.keys.iter();
+                let deletions = deletions.map(|key| ((partition, key.clone()), RowUpdate::Deleted));
+                self.items.extend(deletions);
             }
-            for (write, version) in applied.writes() {
+            for (write, version) in apply_effect.writes() {
                 if !matches!(write.change, Change::Keep) {
                     let item = (partition, write.key.clone());
                     let update = RowUpdate::Written(write.clone(), version);
                     self.items.insert(item, update);
                 }
-                let response = write.record_to_store().cloned();
-                self.responses.extend(response.map(|response| (partition, response)));
+                let dedup_record = write.record_to_store().cloned();
+                self.dedup_records
+                    .extend(dedup_record.map(|dedup_record| (partition, dedup_record)));
             }
         }
         if group.state.dedup_horizon_us != old_cutoff_us {
@@ -329,14 +341,14 @@ impl StrictBatch {
 
     /// Buffers the items, responses and change records of a snapshot chunk.
     fn install_snapshot_chunk(&mut self, group: Partition, snapshot_chunk: &SnapshotUpdate) {
-        let deleted = snapshot_chunk.deleted_keys.iter().map(|key| (key, RowUpdate::Deleted));
+        let deletions = snapshot_chunk.deleted_keys.iter().map(|key| (key, RowUpdate::Deleted));
         let items = snapshot_chunk.items.iter();
         let items = items.map(|(key, item)| (key, RowUpdate::FromSnapshot(item.clone())));
-        for (key, update) in deleted.chain(items) {
+        for (key, update) in deletions.chain(items) {
             self.items.insert((group, key.clone()), update);
         }
         let responses = snapshot_chunk.dedup_records.iter().cloned();
-        self.responses.extend(responses.map(|response| (group, response)));
+        self.dedup_records.extend(responses.map(|response| (group, response)));
         if !snapshot_chunk.change_records.is_empty() {
             self.change_records.push((group, snapshot_chunk.change_records.clone()));
         }
@@ -349,11 +361,11 @@ impl StrictBatch {
         for (group, records) in std::mem::take(&mut self.change_records) {
             change_records::write(connection, group, &records)?;
         }
-        let Some(groups) = &writer.strict_state else {
+        let Some(strict_state) = &writer.strict_state else {
             return Ok(());
         };
         for ((group, _), update) in &self.items {
-            change_records::write(connection, *group, &groups.change_record(*group, update))?;
+            change_records::write(connection, *group, &strict_state.change_record(*group, update))?;
         }
         Ok(())
     }
@@ -362,21 +374,21 @@ impl StrictBatch {
     pub fn flush(
         &mut self,
         writer: &mut WriterState<'_>,
-        unindexed: &UnindexedRows,
+        unindexed_rows: &UnindexedRows,
         shared: &SharedState,
     ) -> rusqlite::Result<StrictRowChanges> {
         let mut rows = StrictRowChanges::default();
         if self.advanced_groups.is_empty() {
-            // No Raft group applied an entry in this transaction.
+            // Write nothing if no Raft group applied an entry in this transaction.
             return Ok(rows);
         }
         self.write_change_records(writer)?;
         for ((partition, key), update) in std::mem::take(&mut self.items) {
-            let row_id = match unindexed.row_id(partition, &key) {
-                None if unindexed.is_absent_from_index(partition, &key) => None,
+            let row_id = match unindexed_rows.row_id(partition, &key) {
+                None if unindexed_rows.is_absent_from_index(partition, &key) => None,
                 None => {
-                    let find = writer.statements.select_row_id.get()?;
-                    let mut matches = find.query((partition.0, key.as_bytes()))?;
+                    let statement = writer.statements.select_row_id.get()?;
+                    let mut matches = statement.query((partition.0, key.as_bytes()))?;
                     let row_id: Option<i64> = matches.next()?.map(|row| row.get(0)).transpose()?;
                     rows.had_index_miss |= row_id.is_none();
                     row_id
@@ -385,17 +397,17 @@ impl StrictBatch {
             };
             let Some(item) = update.item() else {
                 shared.large_rows.record_write(&key, 0);
-                if let (Some(id), Some(groups)) = (row_id, &mut writer.strict_state) {
-                    groups.expiry_index.set(writer.statements.connection, id, None)?;
+                if let (Some(id), Some(strict_state)) = (row_id, &mut writer.strict_state) {
+                    strict_state.expiry_index.set(writer.statements.connection, id, None)?;
                 }
-                rows.deleted.extend(row_id.map(|id| (id, partition, key)));
+                rows.deleted_rows.extend(row_id.map(|id| (id, partition, key)));
                 continue;
             };
             update.record_repair(shared, partition, &key);
             let id = row_id.unwrap_or(writer.next_row_id);
-            if let Some(groups) = &mut writer.strict_state {
+            if let Some(strict_state) = &mut writer.strict_state {
                 let connection = writer.statements.connection;
-                groups.expiry_index.set(connection, id, item.expires_at_us)?;
+                strict_state.expiry_index.set(connection, id, item.expires_at_us)?;
             }
             encode_item(&key, &item, &mut writer.buffer);
             let row = &writer.buffer[..];
@@ -410,7 +422,7 @@ impl StrictBatch {
             insert.execute((id, partition.0, key.as_bytes(), row))?;
             if row_id.is_none() {
                 writer.next_row_id += 1;
-                rows.inserted.push(UnindexedEntry {
+                rows.inserted_rows.push(UnindexedEntry {
                     partition,
                     key,
                     id,
@@ -418,17 +430,17 @@ impl StrictBatch {
                 });
             }
         }
-        if let Some(groups) = &mut writer.strict_state {
+        if let Some(strict_state) = &mut writer.strict_state {
             let (statements, buffer) = (&mut writer.statements, &mut writer.buffer);
-            let dedup_writer = &mut groups.dedup_writer;
+            let dedup_writer = &mut strict_state.dedup_writer;
             dedup_writer.insert_responses(
                 statements,
                 &shared.dedup_table,
-                &self.responses,
+                &self.dedup_records,
                 buffer,
             )?;
             let advanced_groups = std::mem::take(&mut self.advanced_groups);
-            (groups.logs.applied_indexes).persist(
+            (strict_state.logs.applied_indexes).persist(
                 statements.connection,
                 &advanced_groups,
                 buffer,

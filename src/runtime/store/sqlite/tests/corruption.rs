@@ -35,7 +35,8 @@ fn populated_store_dir() -> TempDir {
     let record =
         StoreRequest::PutMeta { name: "record", bytes: Bytes::from_static(b"of the node") };
     execute(&*store, record).expect("write metadata");
-    // Run a no-op write, which indexes the rows of earlier transactions.
+    // Run a no-op write per partition, so that the writer adds the rows of earlier transactions to
+    // the on-disk key index.
     for partition in 0..2 {
         let change =
             StoreRequest::DeleteCorruptRows { partition: Partition(partition), keys: vec![] };
@@ -45,7 +46,7 @@ fn populated_store_dir() -> TempDir {
     dir
 }
 
-/// Reopens the store, offering 8 as the new incarnation.
+/// Reopens the store. If the store detects data loss, its incarnation number changes from 7 to 8.
 fn reopen(dir: &TempDir) -> Arc<SqliteStore> {
     SqliteStore::open(options(dir.path(), 2, 8)).expect("opens")
 }
@@ -123,14 +124,14 @@ fn corrupt_pages_are_detected_and_file_is_quarantined_on_restart() {
     });
     let store = reopen(&dir);
     assert!(!store.needs_rebuild() && !is_marked_suspect(&dir, 1));
-    let (readable, corrupt) = count_items(&store, 1);
-    assert!(readable > 100 && corrupt > 5, "{readable} and {corrupt}");
+    let (readable_count, corrupt) = count_items(&store, 1);
+    assert!(readable_count > 100 && corrupt > 5, "{readable_count} and {corrupt}");
     assert!(is_marked_suspect(&dir, 1) && !is_marked_suspect(&dir, 0));
     // Scans continue past the corrupt rows.
     let leaves = scan_leaves(&store, 1).expect("the index is intact");
     assert_eq!(leaves.len() as u32, ITEMS_PER_PARTITION);
-    let lost = leaves.iter().filter(|leaf| leaf.hash.is_none()).count();
-    assert_eq!(lost as u32, corrupt);
+    let unreadable_leaf_count = leaves.iter().filter(|leaf| leaf.hash.is_none()).count();
+    assert_eq!(unreadable_leaf_count as u32, corrupt);
     let scan = StoreRequest::Scan {
         partition: Partition(1),
         scan: StoreScan::after(None, usize::MAX, usize::MAX),
@@ -138,7 +139,7 @@ fn corrupt_pages_are_detected_and_file_is_quarantined_on_restart() {
     let Ok(StoreReply::Rows { rows, done: true }) = execute(&*store, scan) else {
         panic!("no rows");
     };
-    assert_eq!(rows.len() as u32, readable);
+    assert_eq!(rows.len() as u32, readable_count);
     assert_eq!(count_items(&store, 0), (ITEMS_PER_PARTITION, 0));
     store.close();
     drop(store);
@@ -174,8 +175,8 @@ fn invalid_database_file_is_quarantined() {
         assert_replaced(&dir, &store);
         let names = quarantined_files(&dir);
         assert_eq!(names, ["items-01.db.damaged-0000000000000008"], "{number}");
-        let quarantined = fs::read(dir.path().join(&names[0])).expect("reads");
-        assert_eq!(quarantined, before);
+        let quarantined_bytes = fs::read(dir.path().join(&names[0])).expect("reads");
+        assert_eq!(quarantined_bytes, before);
     }
 }
 
@@ -269,8 +270,8 @@ fn wal_corruption_renews_incarnation() {
 /// Flips a bit of an item's key in the key index of a closed database file.
 fn corrupt_index_key(path: &Path, item: &str, offset: usize) {
     corrupt_file(path, |bytes| {
-        // Corrupt every index leaf with the key, because a page split can leave a stale copy
-        // behind.
+        // Corrupt every B-tree leaf page that contains the item key, because a page split can leave
+        // a stale copy behind.
         let mut hits = 0;
         for page in bytes.chunks_exact_mut(4096).filter(|page| page[0] == 0x0a) {
             let name = item.as_bytes();
@@ -286,7 +287,8 @@ fn corrupt_index_key(path: &Path, item: &str, offset: usize) {
 
 #[test]
 fn index_corruption_is_detected_by_merkle_scan() {
-    // A bit flip at the end of the key preserves the key order, and one at the start breaks it.
+    // Test two bit flips in the item key: at the end, which preserves the index's sort order, and
+    // at the start, which breaks the order.
     for (offset, in_order) in [(8, true), (0, false)] {
         let dir = populated_store_dir();
         let corrupt_name = item_name(77);
@@ -338,8 +340,8 @@ fn incarnation_is_renewed_before_quarantine() {
     // Make the quarantine fail by creating a directory at its target path.
     let obstacle = dir.path().join("items-01.db.damaged-0000000000000008");
     fs::create_dir(&obstacle).expect("makes");
-    let rejected = SqliteStore::open(options(dir.path(), 2, 8)).err();
-    assert!(matches!(rejected, Some(OpenError::Io { .. })), "{rejected:?}");
+    let open_error = SqliteStore::open(options(dir.path(), 2, 8)).err();
+    assert!(matches!(open_error, Some(OpenError::Io { .. })), "{open_error:?}");
     let property = |name| file::get_property(&external_connection(&dir, 0), name).expect("reads");
     assert_eq!(property("incarnation"), Some(8));
     assert_eq!(property("replaced"), Some(1));
@@ -358,8 +360,8 @@ fn io_error_is_not_treated_as_corruption() {
     fs::rename(&original_path, &backup_path).expect("moves");
     repair::mark_suspect(dir.path(), 1).expect("marks");
     fs::create_dir(&original_path).expect("makes");
-    let rejected = SqliteStore::open(options(dir.path(), 2, 8)).err();
-    let message = rejected.expect("no file is there").to_string();
+    let open_error = SqliteStore::open(options(dir.path(), 2, 8)).err();
+    let message = open_error.expect("no file is there").to_string();
     assert!(message.contains("check the disk"), "{message}");
     assert_eq!(quarantined_files(&dir), Vec::<String>::new());
     fs::remove_dir(&original_path).expect("removes");

@@ -23,7 +23,8 @@ const PARTITION: Partition = Partition(3);
 enum TestOperation {
     Update(u8, Mutation, Vec<NodeId>),
     AddHint(u8, NodeId),
-    /// Purges a row, conditional on either its hash before the transaction or a wrong hash.
+    /// Conditionally deletes a row. The flag selects the expected hash: the row's hash before the
+    /// transaction (true) or a wrong hash (false).
     PurgeRow(u8, bool),
     DropHint(u8, i64, bool),
     PurgeCorruptRow(u8),
@@ -124,7 +125,7 @@ impl TestDatabase {
                 on_failed_commit: None,
                 corruption: CorruptionTracker::new(dir.path(), 1),
                 state_hashes: StateHashCache::default(),
-                unindexed: vec![UnindexedRows::new(UnindexedLimits { max_rows })],
+                unindexed_rows: vec![UnindexedRows::new(UnindexedLimits { max_rows })],
                 last_change_sequences: vec![AtomicU64::new(0)],
                 evicted_key_generations: vec![AtomicU64::new(0)],
                 free_bytes: vec![AtomicU64::new(0)],
@@ -138,7 +139,7 @@ impl TestDatabase {
     }
 
     fn unindexed(&self) -> &UnindexedRows {
-        &self.shared.unindexed[0]
+        &self.shared.unindexed_rows[0]
     }
 
     /// Simulates a restart by rebuilding the in-memory state from the file.
@@ -146,7 +147,7 @@ impl TestDatabase {
         let limits = self.unindexed().limits();
         let recovered = unindexed::load(&self.connection, limits).expect("reads");
         let recovered = recovered.expect("all keys are valid");
-        self.shared.unindexed = vec![recovered.unindexed];
+        self.shared.unindexed_rows = vec![recovered.unindexed_rows];
         self.next_row_id = recovered.next_row_id;
     }
 
@@ -160,8 +161,8 @@ impl TestDatabase {
         rows.expect("reads").map(|row| row.expect("reads")).collect()
     }
 
-    /// Returns the indexed and the unindexed keys, and asserts that each row is in exactly one of
-    /// the lists.
+    /// Returns the item keys in the on-disk index and the item keys not yet indexed. Asserts that
+    /// each row is in exactly one of the two lists.
     fn index_state(&self) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
         let keys = |sql| -> Vec<Vec<u8>> {
             let mut statement = self.connection.prepare(sql).expect("prepares");
@@ -225,7 +226,7 @@ impl TestDatabase {
     fn transact(&mut self, changes: &[WriteOp]) -> Vec<Result<StoreReply, StoreError>> {
         let mut writer = WriterState::new(&self.connection, self.next_row_id, 0);
         self.connection.execute_batch("BEGIN IMMEDIATE").expect("begins");
-        let mut batch = WriteBatch::new(&mut writer, &self.shared.unindexed[0]);
+        let mut batch = WriteBatch::new(&mut writer, &self.shared.unindexed_rows[0]);
         let replies = changes
             .iter()
             .map(|change| batch.execute(change, &self.shared).expect("SQLite works"))
@@ -261,8 +262,8 @@ crate::tests::suite::tiered_proptest! {
             prop_assert_eq!(eager.dump(), lazy.dump());
             prop_assert_eq!(eager.leaves(), lazy.leaves());
             prop_assert_eq!(lazy.index_state().0, Vec::<Vec<u8>>::new());
-            // A transaction's rows are indexed by the next transaction, even if that one is empty
-            // or deletes them.
+            // Run an empty transaction to index the pending rows: the eager store indexes a
+            // transaction's rows during the next transaction.
             if !*reopened {
                 eager.transact(&[]);
                 prop_assert_eq!(eager.index_state().1, Vec::<Vec<u8>>::new());

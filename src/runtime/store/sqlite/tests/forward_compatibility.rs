@@ -15,9 +15,9 @@ fn set_future_format_version(dir: &TempDir, key: &ItemKey) {
     let checksum = crc32c::crc32c_append(crc32c::crc32c(key.as_bytes()), &[99]);
     let checksum = crc32c::crc32c_append(checksum, &bytes[5..]);
     bytes[1..5].copy_from_slice(&checksum.to_le_bytes());
-    let changed =
+    let updated_row_count =
         connection.execute("UPDATE items SET row = ?2 WHERE key = ?1", (key.as_bytes(), bytes));
-    assert_eq!(changed, Ok(1));
+    assert_eq!(updated_row_count, Ok(1));
 }
 
 #[test]
@@ -51,7 +51,8 @@ fn row_from_newer_release_is_reported_and_preserved() {
         &*store,
         StoreRequest::Read { partition: Partition(0), key: key("a") },
     ));
-    // The hash is still readable, so that peers with the same state need not send it.
+    // The state hash of the undecodable row is still readable, so peers with the same hash need not
+    // resend the row.
     let state =
         execute(&*store, StoreRequest::ReadStateHash { partition: Partition(0), key: key("a") });
     assert_eq!(state, original_state);
@@ -59,7 +60,8 @@ fn row_from_newer_release_is_reported_and_preserved() {
     put(&*store, 0, "b", "unaffected");
 }
 
-/// Release 0.1 must reject a file only if it contains rows that 0.1 cannot decode.
+/// The schema version, which makes release 0.1 reject a file, rises only once the file contains a
+/// row that 0.1 cannot decode.
 #[test]
 fn schema_version_rises_with_rows_that_0_1_cannot_read() {
     let dir = dir();

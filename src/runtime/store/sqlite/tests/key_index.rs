@@ -8,7 +8,8 @@ use super::*;
 const ITEM_COUNT: usize = 400;
 
 fn item_name(number: usize) -> String {
-    // Scatter the keys like real ones, because rows are indexed in key order.
+    // Spread item keys pseudo-randomly, as in real workloads, because the store indexes rows in key
+    // order.
     format!("{:04x}", (number * 0x9e37) & 0xffff)
 }
 
@@ -82,12 +83,13 @@ fn migration_on_full_disk_leaves_file_unchanged() {
     external_connection(&dir, 0).execute_batch("VACUUM").expect("packs");
     let vacuumed_pages = query_integer(&dir, "PRAGMA page_count");
     assert!(vacuumed_pages < pages);
-    let full = StoreOptions {
+    let full_disk_options = StoreOptions {
         max_file_bytes: Some(vacuumed_pages as u64 * file::PAGE_BYTES),
         ..options(dir.path(), 1, 8)
     };
-    let rejected = SqliteStore::open(full).err().expect("the disk is full").to_string();
-    assert!(rejected.contains("free disk space, then start again"), "{rejected}");
+    let error_message =
+        SqliteStore::open(full_disk_options).err().expect("the disk is full").to_string();
+    assert!(error_message.contains("free disk space, then start again"), "{error_message}");
     assert_eq!(query_integer(&dir, "PRAGMA user_version"), 1);
     assert_all_items_readable(&open(&dir, 1));
 }
@@ -114,15 +116,16 @@ fn recovery_scans_only_rows_above_watermark() {
 fn readers_see_acknowledged_writes_during_indexing() {
     let dir = dir();
     let store = open(&dir, 1);
-    let acknowledged = AtomicUsize::new(0);
-    let finished = AtomicBool::new(false);
+    let acked_write_count = AtomicUsize::new(0);
+    let writer_finished = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for reader in 0..3 {
-            let (store, acknowledged, finished) = (&store, &acknowledged, &finished);
+            let (store, acked_write_count, writer_finished) =
+                (&store, &acked_write_count, &writer_finished);
             scope.spawn(move || {
                 let mut position = reader;
-                while !finished.load(Ordering::SeqCst) {
-                    let written_count = acknowledged.load(Ordering::SeqCst);
+                while !writer_finished.load(Ordering::SeqCst) {
+                    let written_count = acked_write_count.load(Ordering::SeqCst);
                     if written_count == 0 {
                         continue;
                     }
@@ -137,8 +140,8 @@ fn readers_see_acknowledged_writes_during_indexing() {
                     let name = item_name(number);
                     let request = StoreRequest::Read { partition: Partition(0), key: key(&name) };
                     let found = match reader {
-                        // Inline reads are suspended on a slow machine, so fall back to the reader
-                        // threads.
+                        // Try to read on the calling thread, and fall back to the reader threads:
+                        // the store suspends inline reads on a slow machine.
                         0 => match store.try_read_inline(&request) {
                             Some(reply) => reply,
                             None => execute(&**store, request),
@@ -175,9 +178,9 @@ fn readers_see_acknowledged_writes_during_indexing() {
         }
         for number in 0..2_000 {
             put(&*store, 0, &item_name(number), "x");
-            acknowledged.store(number + 1, Ordering::SeqCst);
+            acked_write_count.store(number + 1, Ordering::SeqCst);
         }
-        finished.store(true, Ordering::SeqCst);
+        writer_finished.store(true, Ordering::SeqCst);
     });
 }
 
@@ -186,8 +189,8 @@ fn loaded_bloom_filter_skips_index_lookup_for_new_keys() {
     let dir = dir();
     drop(populated_store(&dir));
     let store = open(&dir, 1);
-    // Each insert misses the index, which makes the Bloom filter load one batch. Both batches are
-    // loaded before the third insert runs.
+    // Insert three new items to load the Bloom filter: each index miss loads one batch of item
+    // keys, and two batches cover the whole index.
     for new in ["new", "newer", "newest"] {
         put(&*store, 0, new, "y");
     }
@@ -215,8 +218,8 @@ fn stale_index_entry_is_replaced_and_file_marked_suspect() {
         put(&*store, 0, &format!("c{number}"), "x");
     }
     assert_eq!(values(&*store, 0, "b"), ["newer"]);
-    let id = "SELECT p.id FROM places p JOIN items i ON i.id = 1 AND i.key = p.key";
-    assert_eq!(query_integer(&dir, id), 1);
+    let row_id_sql = "SELECT p.id FROM places p JOIN items i ON i.id = 1 AND i.key = p.key";
+    assert_eq!(query_integer(&dir, row_id_sql), 1);
     assert!(is_marked_suspect(&dir));
 }
 
@@ -238,21 +241,21 @@ fn integrity_check_detects_missing_index_entry() {
 fn dangling_index_entry_is_reported_as_corrupt_and_repaired() {
     let dir = dir();
     let store = populated_store(&dir);
-    let lost = item_name(77);
+    let lost_item_name = item_name(77);
     let id = query_integer(&dir, "SELECT id FROM items ORDER BY id LIMIT 1 OFFSET 77");
     external_connection(&dir, 0)
         .execute("DELETE FROM items WHERE id = ?1", [id])
         .expect("delete row");
     store.inline_readers.advance_epoch(0);
-    assert!(matches!(read(&*store, 0, &lost), Err(StoreError::Corrupt(_))));
-    let rejected = execute(&*store, update(0, &lost, blind_write("y", 1), vec![]));
+    assert!(matches!(read(&*store, 0, &lost_item_name), Err(StoreError::Corrupt(_))));
+    let rejected = execute(&*store, update(0, &lost_item_name, blind_write("y", 1), vec![]));
     assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
     assert!(is_marked_suspect(&dir));
     let repair = kinfold_protocol::replica::Mutation::Repair {
         set: crate::tests::suite::peer_delta(9, "x"),
         max_actors: 20,
     };
-    execute(&*store, update(0, &lost, repair, vec![])).expect("repair row");
-    assert_eq!(values(&*store, 0, &lost).len(), 1);
+    execute(&*store, update(0, &lost_item_name, repair, vec![])).expect("repair row");
+    assert_eq!(values(&*store, 0, &lost_item_name).len(), 1);
     assert_eq!(store.scan(Partition(0)).map(|rows| rows.len()), Ok(ITEM_COUNT));
 }

@@ -61,8 +61,11 @@ fn missing_strict_store_is_reported_and_replacement_gets_new_id() {
     std::fs::create_dir(&strict_dir).expect("made");
     std::fs::write(marker, "").expect("made");
     let store = SqliteStore::open(options(dir.path(), 1, 8)).expect("opens");
-    let stored = store.load_strict_state().expect("reads");
-    assert_eq!((stored.store_id, stored.groups, stored.bootstrap_record), (8, vec![], None));
+    let stored_state = store.load_strict_state().expect("reads");
+    assert_eq!(
+        (stored_state.store_id, stored_state.groups, stored_state.bootstrap_record),
+        (8, vec![], None)
+    );
     assert_eq!(store.incarnation(), 7, "other tables lost nothing");
     assert!(!store.needs_rebuild());
 }
@@ -100,25 +103,26 @@ fn acknowledged_strict_commits_survive_crash() {
         // Hold the write lock, so that nothing commits while the files are copied.
         let write_lock = strict_connection(&dir);
         write_lock.execute_batch("BEGIN IMMEDIATE").expect("locks");
-        let acknowledged = receiver.try_iter().last().unwrap_or(crash_point);
+        let last_acked_index = receiver.try_iter().last().unwrap_or(crash_point);
         let image = crash_image(&dir);
         let strict_image_dir = store_dir(image.path());
         std::fs::create_dir(&strict_image_dir).expect("made");
         copy_files(&store_dir(dir.path()), &strict_image_dir);
         drop(write_lock);
-        let crashed = SqliteStore::open(options(image.path(), 1, 8)).expect("opens");
-        let stored = crashed.load_strict_state().expect("reads");
-        assert_eq!(stored.store_id, 7);
-        for stored_group in stored.groups {
+        let recovered_store = SqliteStore::open(options(image.path(), 1, 8)).expect("opens");
+        let stored_state = recovered_store.load_strict_state().expect("reads");
+        assert_eq!(stored_state.store_id, 7);
+        for stored_group in stored_state.groups {
             let applied = stored_group.applied.0;
-            assert!((acknowledged..=acknowledged + 1).contains(&applied), "{applied}");
+            assert!((last_acked_index..=last_acked_index + 1).contains(&applied), "{applied}");
             assert!(
                 stored_group.first_index <= applied && stored_group.unapplied_entries.is_empty()
             );
-            let last = format!("item {}", applied % 40);
+            let last_item_name = format!("item {}", applied % 40);
             let request = Some(request_id(applied));
             let (item, response) =
-                read_item(&*crashed, stored_group.group.0, &last, request).expect("reads");
+                read_item(&*recovered_store, stored_group.group.0, &last_item_name, request)
+                    .expect("reads");
             let version = item.expect("it is there").version.0;
             assert_eq!(version, applied + stored_group.version_offset);
             assert_eq!(response.expect("the response is stored").digest, applied);
@@ -143,16 +147,17 @@ fn compaction_preserves_other_groups_log_entries() {
         let store = replicated_store(&dir, &[0, 1], &[]);
         for (round, chunk) in (0..).zip(log.chunks(log.len() / 10)) {
             assert_committed(&*store, commit(0, chunk, chunk));
-            let others = (1..=1_000).map(|index| put_entry(round * 1_000 + index, "b", "gone"));
-            let others: Vec<_> = others.collect();
-            let mut compaction = commit(1, &others, &others);
+            let other_group_entries =
+                (1..=1_000).map(|index| put_entry(round * 1_000 + index, "b", "gone"));
+            let other_group_entries: Vec<_> = other_group_entries.collect();
+            let mut compaction = commit(1, &other_group_entries, &other_group_entries);
             compaction.compact_before = (round + 1) * 1_000;
             assert_committed(&*store, compaction);
         }
         store.close();
         let store = open(&dir, 1);
-        let stored = store.load_strict_state().expect("reads").groups;
-        let first_indexes = (stored[0].first_index, stored[1].first_index);
+        let stored_state = store.load_strict_state().expect("reads").groups;
+        let first_indexes = (stored_state[0].first_index, stored_state[1].first_index);
         assert!(first_indexes.0 == 1 && first_indexes.1 > 8_000, "{first_indexes:?}");
         let entries = |group: u32, from: u64| {
             let (group, max_bytes) = (Partition(group), usize::MAX);
@@ -176,15 +181,15 @@ fn expired_responses_are_collected_during_writes() {
     for index in 1..=600 {
         let log = [match index % 50 {
             0 => entry(index, Command::ExpireResponses { before_us: index }),
-            // This client's clock is ahead. Its response must not block garbage collection of later
-            // rows.
+            // Simulate a client whose clock is ahead. The deduplication record of that client must
+            // not block garbage collection of later records.
             1 if index == 1 => entry(index, put_entry(9_999, "a", "value").command.clone()),
             _ => put_entry(index, "a", "value"),
         }];
         assert_committed(&*store, commit(0, &log, &log));
     }
-    let count = "SELECT count(*) FROM answers";
-    let rows = strict_connection(&dir).query_row(count, [], |row| row.get::<_, i64>(0));
+    let count_sql = "SELECT count(*) FROM answers";
+    let rows = strict_connection(&dir).query_row(count_sql, [], |row| row.get::<_, i64>(0));
     assert_eq!(rows, Ok(50));
 }
 
@@ -197,8 +202,8 @@ fn raft_storage_corruption_is_reported_not_ignored() {
     execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &log, &log[..1])))
         .expect("commits");
     let corrupt = |sql: &str| {
-        let changed = strict_connection(&dir).execute(sql, []);
-        assert_eq!(changed, Ok(1), "{sql}");
+        let updated_row_count = strict_connection(&dir).execute(sql, []);
+        assert_eq!(updated_row_count, Ok(1), "{sql}");
     };
     let assert_corrupt = |store: &SqliteStore, expected: &str| match store.load_strict_state() {
         Err(StoreError::Corrupt(message)) => assert!(message.contains(expected), "{message}"),
@@ -209,16 +214,17 @@ fn raft_storage_corruption_is_reported_not_ignored() {
     corrupt("DELETE FROM log WHERE place = 2");
     assert_corrupt(&store, "entry 2 of Raft group 4");
     corrupt("UPDATE answers SET answers = zeroblob(length(answers))");
-    let rejected = read_item(&*store, 4, "a", Some(request_id(1)));
-    assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
+    let rejected_result = read_item(&*store, 4, "a", Some(request_id(1)));
+    assert!(matches!(rejected_result, Err(StoreError::Corrupt(_))), "{rejected_result:?}");
     assert!(read_item(&*store, 4, "a", None).is_ok());
     corrupt("UPDATE groups SET state = zeroblob(length(state))");
     store.close();
     let store = open(&dir, 1);
     assert_corrupt(&store, "metadata of Raft group 4");
-    let rejected = execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &[], &log)));
-    assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
-    // An unknown request id fails too, because its response could be in the corrupt row.
+    let rejected_result = execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &[], &log)));
+    assert!(matches!(rejected_result, Err(StoreError::Corrupt(_))), "{rejected_result:?}");
+    // Looking up an unknown request id also fails, because the corrupt deduplication row might hold
+    // that request's response.
     assert!(read_item(&*store, 4, "a", Some(request_id(9))).is_err());
 }
 
@@ -239,9 +245,12 @@ fn corrupt_replicated_raft_log_resets_strict_store() {
     assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(1));
     store.close();
     let store = SqliteStore::open(options(dir.path(), 1, 8)).expect("opens");
-    let stored = store.load_strict_state().expect("reads");
-    assert_eq!((stored.store_id, stored.groups, stored.bootstrap_record), (8, vec![], None));
-    assert_ne!(stored.store_id, store_id);
+    let stored_state = store.load_strict_state().expect("reads");
+    assert_eq!(
+        (stored_state.store_id, stored_state.groups, stored_state.bootstrap_record),
+        (8, vec![], None)
+    );
+    assert_ne!(stored_state.store_id, store_id);
 }
 
 /// Opens a store with the given two-member Raft groups, and applies `log` to each.
@@ -286,8 +295,8 @@ fn corrupt_strict_rows_are_listed_and_repaired() {
     for key in keys {
         let name = String::from_utf8_lossy(key.as_bytes()).into_owned();
         let offset = name.find("item").expect("it is one of these");
-        let rejected = read(&name[offset..offset + 7]);
-        assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
+        let rejected_result = read(&name[offset..offset + 7]);
+        assert!(matches!(rejected_result, Err(StoreError::Corrupt(_))), "{rejected_result:?}");
         let mut repair = commit(4, &[], &[]);
         repair.snapshot_update = Some(Box::new(SnapshotUpdate {
             items: vec![(key, intact_item.clone().expect("it is there"))],
@@ -328,13 +337,13 @@ fn full_disk_rejects_log_entries_and_serves_reads() {
         let log = [put_entry(index, &format!("item {index}"), &value)];
         execute_strict(&*store, StrictStoreRequest::Commit(commit(0, &log, &log)))
     };
-    let rejected = (1..100).find_map(|index| Some((index, try_put(index).err()?)));
-    let (index, error) = rejected.expect("100 entries of 8 KiB do not fit 512 KiB");
+    let rejected_result = (1..100).find_map(|index| Some((index, try_put(index).err()?)));
+    let (index, error) = rejected_result.expect("100 entries of 8 KiB do not fit 512 KiB");
     assert_eq!(error, StoreError::Full);
     let stored_group = store.load_strict_state().expect("reads").groups.remove(0);
     assert_eq!((stored_group.applied.0, stored_group.unapplied_entries), (index - 1, vec![]));
-    let last = format!("item {}", index - 1);
-    assert!(read_item(&*store, 0, &last, None).expect("reads").0.is_some());
+    let last_item_name = format!("item {}", index - 1);
+    assert!(read_item(&*store, 0, &last_item_name, None).expect("reads").0.is_some());
     let missing = read_item(&*store, 0, &format!("item {index}"), Some(request_id(index)));
     assert_eq!(missing, Ok((None, None)));
 }
@@ -442,17 +451,17 @@ fn dropped_strict_table_leaves_no_rows() {
         }
     }
     let rows = |name: &str| -> i64 {
-        let count = format!("SELECT count(*) FROM {name}");
-        let row_count = strict_connection(&dir).query_row(&count, [], |row| row.get(0));
+        let count_sql = format!("SELECT count(*) FROM {name}");
+        let row_count = strict_connection(&dir).query_row(&count_sql, [], |row| row.get(0));
         row_count.expect("it counts")
     };
     assert_eq!((rows("items"), rows("notes")), (2 * 2_498, 2 * 2_498));
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let last = [
+    let final_entries = [
         drop_table_entry(2_500, &names, true),
         entry(2_501, Command::ExpireResponses { before_us: 9_999 }),
     ];
-    assert_committed(&*store, commit(0, &last, &last));
+    assert_committed(&*store, commit(0, &final_entries, &final_entries));
     collect_all_garbage(&*store);
     let exists = |group: u32| {
         let (item, _) = read_item(&*store, group, "item 7", None).expect("reads");
@@ -473,8 +482,8 @@ fn archiving_store_includes_strict_tables() {
     assert_eq!(schema_version(&dir), 2);
     store.close();
     let store = SqliteStore::open(options(&archive_dir, 2, 9)).expect("opens");
-    let stored = store.load_strict_state().expect("reads");
-    assert_eq!((stored.store_id, stored.groups.len()), (7, 2));
+    let stored_state = store.load_strict_state().expect("reads");
+    assert_eq!((stored_state.store_id, stored_state.groups.len()), (7, 2));
 }
 
 #[test]
@@ -486,8 +495,8 @@ fn strict_tables_can_be_restored_from_archive() {
     let archive_dir = archive_store(dir.path(), "old").expect("archive store");
     crate::sqlite::restore_strict_store(dir.path(), &archive_dir).expect("restore strict store");
     let store = SqliteStore::open(options(dir.path(), 2, 8)).expect("opens");
-    let stored = store.load_strict_state().expect("reads");
-    assert_eq!((stored.store_id, stored.groups.len()), (7, 2));
+    let stored_state = store.load_strict_state().expect("reads");
+    assert_eq!((stored_state.store_id, stored_state.groups.len()), (7, 2));
     store.close();
     let store = SqliteStore::open(options(&archive_dir, 2, 9)).expect("opens");
     assert_eq!(store.load_strict_state().expect("reads").groups, []);
@@ -530,8 +539,8 @@ fn applied_indexes_of_many_groups_survive_restart() {
     let groups: Vec<u32> = (0..150).collect();
     let mut store = replicated_store(&dir, &groups, &[]);
     let mut expected = vec![0; groups.len()];
-    // Between restarts, advance both fewer and more Raft groups than fit in the row of recent
-    // groups.
+    // Vary the number of Raft groups updated between restarts, to stay below and to exceed the
+    // capacity of the SQLite row that stores recently updated groups.
     for (step, count) in [(7, 10), (3, 40), (11, 30), (1, 150), (13, 5)] {
         for group in (0..count).map(|round| round * step % 150) {
             expected[group as usize] += 1;
@@ -551,8 +560,8 @@ fn applied_indexes_of_many_groups_survive_restart() {
         assert_eq!(read.collect::<Vec<_>>(), expected);
         store.close();
         store = open(&dir, 1);
-        let stored = store.load_strict_state().expect("reads").groups;
-        let stored: Vec<u64> = stored.iter().map(|group| group.applied.0).collect();
-        assert_eq!(stored, expected);
+        let stored_state = store.load_strict_state().expect("reads").groups;
+        let stored_state: Vec<u64> = stored_state.iter().map(|group| group.applied.0).collect();
+        assert_eq!(stored_state, expected);
     }
 }

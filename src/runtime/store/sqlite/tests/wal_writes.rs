@@ -30,24 +30,24 @@ fn file_len(wal_path: &Path) -> u64 {
 
 /// Verifies the rows through a separate connection that uses the default VFS.
 fn assert_rows(dir: &TempDir, rows: i64) {
-    let external = external_connection(dir, 0);
-    assert_eq!(count_rows(&external), rows);
-    let mut all = external.prepare("SELECT id, row FROM items").expect("prepares");
+    let external_conn = external_connection(dir, 0);
+    assert_eq!(count_rows(&external_conn), rows);
+    let mut all = external_conn.prepare("SELECT id, row FROM items").expect("prepares");
     let mut all = all.query([]).expect("reads");
     while let Some(row) = all.next().expect("reads") {
         let (id, bytes): (i64, Vec<u8>) = (row.get(0).expect("id"), row.get(1).expect("row"));
         assert_eq!(bytes, vec![id as u8; ROW_BYTES]);
     }
     let check: String =
-        external.query_row("PRAGMA integrity_check", [], |row| row.get(0)).expect("checks");
+        external_conn.query_row("PRAGMA integrity_check", [], |row| row.get(0)).expect("checks");
     assert_eq!(check, "ok");
 }
 
 #[test]
 fn commit_is_fully_in_wal_when_visible() {
     let dir = dir();
-    let opened = file::open_writer(&file::path(dir.path(), 0), None);
-    let (connection, _) = opened.expect("opens");
+    let open_result = file::open_writer(&file::path(dir.path(), 0), None);
+    let (connection, _) = open_result.expect("opens");
     file::create_schema(&connection, &[]).expect("makes");
     let wal_path = file::wal_path(dir.path(), 0);
     for durability in [Durability::Commit, Durability::Os] {
@@ -70,10 +70,10 @@ fn commit_is_fully_in_wal_when_visible() {
             insert_rows(&connection, committed_rows..committed_rows + 700).expect("writes");
             assert_eq!(file_len(&wal_path), bytes, "frames are written at commits only");
             connection.execute_batch("ROLLBACK").expect("rolls back");
-            let external = external_connection(&dir, 0);
-            external.execute_batch("BEGIN IMMEDIATE").expect("begins");
-            insert_rows(&external, committed_rows..committed_rows + rows).expect("writes");
-            external.execute_batch("COMMIT").expect("commits");
+            let external_conn = external_connection(&dir, 0);
+            external_conn.execute_batch("BEGIN IMMEDIATE").expect("begins");
+            insert_rows(&external_conn, committed_rows..committed_rows + rows).expect("writes");
+            external_conn.execute_batch("COMMIT").expect("commits");
             committed_rows += rows;
             assert_eq!(count_rows(&connection), committed_rows);
             assert_rows(&dir, committed_rows);
@@ -88,8 +88,8 @@ fn commit_is_fully_in_wal_when_visible() {
 fn fsynced_wal_is_preallocated_and_recoverable() {
     const COMMITS: i64 = 200;
     let dir = dir();
-    let opened = file::open_writer(&file::path(dir.path(), 0), None);
-    let (connection, _) = opened.expect("opens");
+    let open_result = file::open_writer(&file::path(dir.path(), 0), None);
+    let (connection, _) = open_result.expect("opens");
     file::create_schema(&connection, &[]).expect("makes");
     let wal_path = file::wal_path(dir.path(), 0);
     let mut lengths = BTreeSet::new();
@@ -107,11 +107,11 @@ fn fsynced_wal_is_preallocated_and_recoverable() {
     );
     assert_eq!(wal::find_corruption(&wal_path).expect("reads"), None);
     // Crash recovery finds every commit in the preallocated WAL.
-    let crashed = self::dir();
+    let crash_image_dir = self::dir();
     for name in ["items-00.db", "items-00.db-wal"] {
-        std::fs::copy(dir.path().join(name), crashed.path().join(name)).expect("copies");
+        std::fs::copy(dir.path().join(name), crash_image_dir.path().join(name)).expect("copies");
     }
-    assert_rows(&crashed, COMMITS);
+    assert_rows(&crash_image_dir, COMMITS);
     // Without fsync, preallocation has no benefit and is skipped.
     file::checkpoint(&connection, true).expect("checkpoint");
     assert_eq!(file_len(&wal_path), 0, "the WAL is truncated");
@@ -129,9 +129,9 @@ fn idle_reader_does_not_block_checkpoints() {
     let dir = dir();
     let store = open(&dir, 1);
     put(&*store, 0, "a", "one");
-    let external = external_connection(&dir, 0);
+    let external_conn = external_connection(&dir, 0);
     let remaining_pages =
-        || file::checkpoint(&external, false).expect("checkpoint").remaining_pages;
+        || file::checkpoint(&external_conn, false).expect("checkpoint").remaining_pages;
     let read_inline = || {
         let request = StoreRequest::Read { partition: Partition(0), key: key("a") };
         assert!(store.try_read_inline(&request).expect("the read runs inline").is_ok());
@@ -141,7 +141,8 @@ fn idle_reader_does_not_block_checkpoints() {
     assert!(remaining_pages() > 0, "a snapshot is kept");
     store.inline_readers.release_stale_snapshots(0);
     assert_eq!(remaining_pages(), 0);
-    // A snapshot that is still current is not released.
+    // A reader's SQLite snapshot is not released if no commit has happened since the snapshot was
+    // taken.
     read_inline();
     store.inline_readers.release_stale_snapshots(0);
     put(&*store, 0, "b", "three");
@@ -170,10 +171,10 @@ fn stats_report_wal_size_and_unindexed_rows() {
 fn stats_report_space_freed_by_deletions() {
     let dir = dir();
     open(&dir, 1).close();
-    let external = external_connection(&dir, 0);
-    insert_rows(&external, 0..20).expect("writes");
-    external.execute_batch("DELETE FROM items").expect("deletes");
-    drop(external);
+    let external_conn = external_connection(&dir, 0);
+    insert_rows(&external_conn, 0..20).expect("writes");
+    external_conn.execute_batch("DELETE FROM items").expect("deletes");
+    drop(external_conn);
     let store = open(&dir, 1);
     // Wait for one write, because the writer measures free space before its first write.
     put(&*store, 0, "a", "x");

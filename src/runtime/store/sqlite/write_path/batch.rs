@@ -37,18 +37,18 @@ const NEW_INDEX_ENTRIES_PER_PAGE: u64 = 8;
 /// A write transaction in progress, with a write-back cache of the rows it touches.
 pub struct WriteBatch<'t, 'c> {
     pub(super) writer: &'t mut WriterState<'c>,
-    unindexed: &'t UnindexedRows,
+    unindexed_rows: &'t UnindexedRows,
     rows: BTreeMap<(Partition, ItemKey), CachedRow>,
     /// Approximate total size of the rows that the transaction has read or written.
     bytes: usize,
     /// Estimated number of pages dirtied by hints, metadata and other non-item writes.
-    pub(super) other_pages: u64,
+    pub(super) non_item_pages: u64,
     /// Keys of the rows deleted in this transaction.
-    pub(super) deleted: Vec<(Partition, ItemKey)>,
+    pub(super) deleted_keys: Vec<(Partition, ItemKey)>,
     /// Whether a key index lookup found nothing, in which case the Bloom filter is worth building.
     had_index_miss: bool,
     /// Buffered effects of the Raft log entries applied in this transaction.
-    strict: StrictBatch,
+    strict_batch: StrictBatch,
 }
 
 /// A row's current state within the transaction.
@@ -86,16 +86,16 @@ fn upsert_row(
 
 impl<'t, 'c> WriteBatch<'t, 'c> {
     /// Creates an empty batch for a new transaction.
-    pub fn new(writer: &'t mut WriterState<'c>, unindexed: &'t UnindexedRows) -> Self {
+    pub fn new(writer: &'t mut WriterState<'c>, unindexed_rows: &'t UnindexedRows) -> Self {
         WriteBatch {
             writer,
-            unindexed,
+            unindexed_rows,
             rows: BTreeMap::new(),
             bytes: 0,
-            other_pages: 0,
-            deleted: Vec::new(),
+            non_item_pages: 0,
+            deleted_keys: Vec::new(),
             had_index_miss: false,
-            strict: StrictBatch::default(),
+            strict_batch: StrictBatch::default(),
         }
     }
 
@@ -108,11 +108,11 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
     /// transaction unusable.
     pub fn execute(
         &mut self,
-        change: &WriteOp,
+        write_op: &WriteOp,
         shared: &SharedState,
     ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
-        self.bytes += change.size_bytes();
-        match change {
+        self.bytes += write_op.size_bytes();
+        match write_op {
             WriteOp::Update { partition, key, mutation, hints } => {
                 self.update(*partition, key, mutation, hints, shared)
             }
@@ -121,9 +121,9 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 Ok(Ok(StoreReply::Done))
             }
             WriteOp::DropHints(hints) => {
-                let mut deleted = Vec::new();
+                let mut leaf_changes = Vec::new();
                 for (id, partition, key, delivered_hash) in hints {
-                    deleted.extend(self.drop_hint(
+                    leaf_changes.extend(self.drop_hint(
                         *id,
                         *partition,
                         key,
@@ -132,15 +132,21 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                     )?);
                     self.evict_if_clean(*partition, key);
                 }
-                Ok(Ok(StoreReply::RowsDeleted(deleted)))
+                Ok(Ok(StoreReply::RowsDeleted(leaf_changes)))
             }
             WriteOp::PurgeRows { partition, items, hints } => {
-                let mut deleted = Vec::new();
-                for (key, state) in items {
-                    deleted.extend(self.purge_row(*partition, key, *state, *hints, shared)?);
+                let mut leaf_changes = Vec::new();
+                for (key, state_hash) in items {
+                    leaf_changes.extend(self.purge_row(
+                        *partition,
+                        key,
+                        *state_hash,
+                        *hints,
+                        shared,
+                    )?);
                     self.evict_if_clean(*partition, key);
                 }
-                Ok(Ok(StoreReply::RowsDeleted(deleted)))
+                Ok(Ok(StoreReply::RowsDeleted(leaf_changes)))
             }
             WriteOp::PurgeCorruptRows { partition, keys } => {
                 for key in keys {
@@ -152,21 +158,21 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             WriteOp::PutMeta { name, bytes, .. } => {
                 // Metadata can span many pages, because the cluster record grows with the number of
                 // tables and access keys.
-                self.other_pages += 2 + bytes.len() as u64 / PAGE_BYTES;
-                let mut put = self.connection().prepare_cached(
+                self.non_item_pages += 2 + bytes.len() as u64 / PAGE_BYTES;
+                let mut upsert = self.connection().prepare_cached(
                     "INSERT INTO meta(name, bytes) VALUES(?1, ?2)
                      ON CONFLICT(name) DO UPDATE SET bytes = excluded.bytes",
                 )?;
-                put.execute((name, &bytes[..]))?;
+                upsert.execute((name, &bytes[..]))?;
                 Ok(Ok(StoreReply::Done))
             }
             WriteOp::SetChangeRetention(retention) => {
-                self.other_pages += 2;
-                let head = change_log::apply_retention(self.writer, retention)?;
-                Ok(Ok(StoreReply::Count(head)))
+                self.non_item_pages += 2;
+                let last_sequence = change_log::apply_retention(self.writer, retention)?;
+                Ok(Ok(StoreReply::Count(last_sequence)))
             }
             WriteOp::RecordSyncPoints { peer_log_id, period, sync_points } => {
-                self.other_pages += 1 + sync_points.len() as u64 / 64;
+                self.non_item_pages += 1 + sync_points.len() as u64 / 64;
                 change_log::record_sync_points(
                     self.connection(),
                     *peer_log_id,
@@ -176,7 +182,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 Ok(Ok(StoreReply::Done))
             }
             WriteOp::ExpireEvictedKeys { rotate } => {
-                self.other_pages += 2;
+                self.non_item_pages += 2;
                 let has_more = evicted_key_table::expire_keys(self.writer, *rotate)?;
                 Ok(Ok(StoreReply::Count(has_more.into())))
             }
@@ -188,9 +194,9 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 file::raise_schema_version(self.connection(), file::SCHEMA_VERSION_STRICT_TABLES)?;
                 Ok(Ok(StoreReply::Done))
             }
-            WriteOp::Strict(change) => {
-                self.other_pages += 2 + 2 * change.size_bytes() as u64 / PAGE_BYTES;
-                self.strict.execute(change, self.writer, shared)
+            WriteOp::Strict(write_op) => {
+                self.non_item_pages += 2 + 2 * write_op.size_bytes() as u64 / PAGE_BYTES;
+                self.strict_batch.execute(write_op, self.writer, shared)
             }
         }
     }
@@ -206,15 +212,15 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         key: &ItemKey,
     ) -> rusqlite::Result<Result<&mut CachedRow, UnreadableRow>> {
         let vacant = match self.rows.entry((partition, key.clone())) {
-            Entry::Occupied(cached) => return Ok(Ok(cached.into_mut())),
+            Entry::Occupied(cached_row) => return Ok(Ok(cached_row.into_mut())),
             Entry::Vacant(vacant) => vacant,
         };
         let item = (partition.0, key.as_bytes());
-        let unindexed_row_id = match self.unindexed.row_id(partition, key) {
-            Some(_) if self.deleted.contains(vacant.key()) => None,
+        let unindexed_row_id = match self.unindexed_rows.row_id(partition, key) {
+            Some(_) if self.deleted_keys.contains(vacant.key()) => None,
             unindexed_row_id => unindexed_row_id,
         };
-        if unindexed_row_id.is_none() && self.unindexed.is_absent_from_index(partition, key) {
+        if unindexed_row_id.is_none() && self.unindexed_rows.is_absent_from_index(partition, key) {
             return Ok(Ok(vacant.insert(CachedRow {
                 id: None,
                 row: None,
@@ -255,10 +261,10 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
 
     /// Evicts an unmodified row from the transaction's cache.
     fn evict_if_clean(&mut self, partition: Partition, key: &ItemKey) {
-        if let Entry::Occupied(cached) = self.rows.entry((partition, key.clone()))
-            && !cached.get().is_dirty
+        if let Entry::Occupied(cached_row) = self.rows.entry((partition, key.clone()))
+            && !cached_row.get().is_dirty
         {
-            cached.remove();
+            cached_row.remove();
         }
     }
 
@@ -270,48 +276,49 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         hints: &[NodeId],
         shared: &SharedState,
     ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
-        let cached = match self.load_row(partition, key)? {
-            Ok(cached) => cached,
-            Err(unreadable) => {
-                shared.record_unreadable_row(partition, key, &unreadable.corruption);
-                return self.repair_row(partition, key, mutation, hints, shared, unreadable);
+        let cached_row = match self.load_row(partition, key)? {
+            Ok(cached_row) => cached_row,
+            Err(unreadable_row) => {
+                shared.record_unreadable_row(partition, key, &unreadable_row.corruption);
+                return self.repair_row(partition, key, mutation, hints, shared, unreadable_row);
             }
         };
-        // Applying the mutation consumes the row. If it produces no new row, a clean row can be
-        // read again, but a dirty one must be restored from a copy.
+        // Look up the evicted idempotency keys that the mutation needs. Then copy the row if it is
+        // dirty: the mutation consumes the row and may return none, and a dirty row cannot be read
+        // again from disk.
         let keys_to_check =
-            cached.row.as_ref().map(|row| evicted_keys::keys_to_look_up(&row.0.set, mutation));
-        let (cached, evicted_records) = match keys_to_check
+            cached_row.row.as_ref().map(|row| evicted_keys::keys_to_look_up(&row.0.set, mutation));
+        let (cached_row, evicted_records) = match keys_to_check
             .filter(|keys_to_check| !keys_to_check.is_empty())
         {
-            None => (cached, Vec::new()),
+            None => (cached_row, Vec::new()),
             Some(keys_to_check) => {
                 let evicted_records = evicted_key_table::look_up_keys(self.writer, &keys_to_check)?;
-                let cached = self.rows.get_mut(&(partition, key.clone()));
-                (cached.expect("the row is cached"), evicted_records)
+                let cached_row = self.rows.get_mut(&(partition, key.clone()));
+                (cached_row.expect("the row is cached"), evicted_records)
             }
         };
-        let dirty_row = if cached.is_dirty { cached.row.clone() } else { None };
-        let (row, old_hash) = cached.row.take().unzip();
+        let dirty_row = if cached_row.is_dirty { cached_row.row.clone() } else { None };
+        let (row, old_hash) = cached_row.row.take().unzip();
         let (new_row, outcome, newly_evicted) =
             evicted_keys::apply_with_evicted_keys(row, &evicted_records, mutation.clone());
-        let malformed = new_row.as_ref().is_some_and(|row| !row.set.is_well_formed());
+        let is_malformed = new_row.as_ref().is_some_and(|row| !row.set.is_well_formed());
         let mut new_hash = old_hash;
         match new_row {
-            Some(row) if !malformed => {
-                let state = row.set.hash();
-                new_hash = Some(state);
-                cached.row = Some((row, state));
-                cached.is_dirty = true;
+            Some(row) if !is_malformed => {
+                let state_hash = row.set.hash();
+                new_hash = Some(state_hash);
+                cached_row.row = Some((row, state_hash));
+                cached_row.is_dirty = true;
             }
-            _ if cached.is_dirty => cached.row = dirty_row,
+            _ if cached_row.is_dirty => cached_row.row = dirty_row,
             _ => self.evict_if_clean(partition, key),
         }
-        if malformed {
+        if is_malformed {
             return Ok(Err(malformed_set_error(key)));
         }
         if !newly_evicted.is_empty() {
-            self.other_pages += newly_evicted.len() as u64;
+            self.non_item_pages += newly_evicted.len() as u64;
             evicted_key_table::insert_keys(self.writer, &newly_evicted)?;
         }
         if is_accepted(&outcome) {
@@ -320,9 +327,9 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         let leaf = (old_hash != new_hash).then(|| LeafChange {
             partition,
             key: key.clone(),
-            before: old_hash,
-            after: new_hash,
-            repaired: false,
+            old_hash,
+            new_hash,
+            replaced_corrupt_row: false,
             log_entry: self.assign_change_sequence(partition, key),
         });
         Ok(Ok(StoreReply::Updated(outcome, leaf)))
@@ -347,19 +354,20 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             }
             _ => (None, MutationOutcome::Synced { changed: false }),
         };
-        // An empty peer state must not repair the row, or the item would wrongly appear absent.
+        // Fail unless the mutation produced a row. Repairing from an empty peer state would make
+        // the item wrongly appear absent.
         let (Some(row), outcome) = result else {
             return Ok(Err(StoreError::unreadable(key, &corruption)));
         };
         if !row.set.is_well_formed() {
             return Ok(Err(malformed_set_error(key)));
         }
-        let state = row.set.hash();
+        let state_hash = row.set.hash();
         self.rows.insert(
             (partition, key.clone()),
             CachedRow {
                 id: Some(id),
-                row: Some((row, state)),
+                row: Some((row, state_hash)),
                 is_dirty: true,
                 change_sequence: None,
             },
@@ -369,9 +377,9 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         let leaf = LeafChange {
             partition,
             key: key.clone(),
-            before: None,
-            after: Some(state),
-            repaired: true,
+            old_hash: None,
+            new_hash: Some(state_hash),
+            replaced_corrupt_row: true,
             log_entry: self.assign_change_sequence(partition, key),
         };
         Ok(Ok(StoreReply::Updated(outcome, Some(leaf))))
@@ -387,11 +395,11 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         if !self.writer.change_feed_tables.contains(&key.table()) {
             return None;
         }
-        let cached = self.rows.get_mut(&(partition, key.clone()))?;
+        let cached_row = self.rows.get_mut(&(partition, key.clone()))?;
         self.writer.last_change_sequence += 1;
         let sequence = self.writer.last_change_sequence;
-        cached.change_sequence = Some(sequence);
-        let expiry = cached.row.as_ref().map(|(row, _)| row.set.expiry());
+        cached_row.change_sequence = Some(sequence);
+        let expiry = cached_row.row.as_ref().map(|(row, _)| row.set.expiry());
         Some(ChangeLogEntry { sequence, expiry: expiry.unwrap_or_default() })
     }
 
@@ -402,11 +410,11 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         hints: &[NodeId],
     ) -> rusqlite::Result<()> {
         for target in hints {
-            self.other_pages += 3;
-            let mut add = self.connection().prepare_cached(
+            self.non_item_pages += 3;
+            let mut insert = self.connection().prepare_cached(
                 "INSERT OR REPLACE INTO hints(target, partition, key) VALUES(?1, ?2, ?3)",
             )?;
-            add.execute((target.0.cast_signed(), partition.0, key.as_bytes()))?;
+            insert.execute((target.0.cast_signed(), partition.0, key.as_bytes()))?;
         }
         Ok(())
     }
@@ -414,48 +422,54 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
     /// Runs any pending indexing, then writes the dirty rows in key order, so that adjacent keys
     /// share pages.
     pub fn flush(mut self, shared: &SharedState) -> rusqlite::Result<CommitEffects> {
-        // Index first, so that the deletions below also remove index entries added in this
-        // transaction.
-        let indexed =
-            indexing::index_pending_rows(self.writer, self.unindexed, &self.deleted, shared)?;
-        let mut dirty_pages =
-            2 + self.other_pages + (indexed.len() as u64).div_ceil(NEW_INDEX_ENTRIES_PER_PAGE);
-        let mut inserted = Vec::with_capacity(self.rows.len());
+        // Update the key index before deleting rows, so that the deletions also remove index
+        // entries added in this transaction.
+        let indexed_rows = indexing::index_pending_rows(
+            self.writer,
+            self.unindexed_rows,
+            &self.deleted_keys,
+            shared,
+        )?;
+        let mut dirty_pages = 2
+            + self.non_item_pages
+            + (indexed_rows.len() as u64).div_ceil(NEW_INDEX_ENTRIES_PER_PAGE);
+        let mut inserted_rows = Vec::with_capacity(self.rows.len());
         let mut has_extended_rows = false;
-        for ((partition, key), cached) in std::mem::take(&mut self.rows) {
-            if !cached.is_dirty {
+        for ((partition, key), cached_row) in std::mem::take(&mut self.rows) {
+            if !cached_row.is_dirty {
                 continue;
             }
-            let Some((row, state)) = &cached.row else {
+            let Some((row, state_hash)) = &cached_row.row else {
                 shared.large_rows.record_write(&key, 0);
-                if let Some(id) = cached.id {
+                if let Some(id) = cached_row.id {
                     self.delete_row(id, partition, &key)?;
                     dirty_pages += 2;
                 }
                 continue;
             };
             let WriterState { statements, buffer, next_row_id, .. } = &mut *self.writer;
-            row::encode(&key, row, *state, buffer);
+            row::encode(&key, row, *state_hash, buffer);
             has_extended_rows |= !row::is_first_format(buffer);
             dirty_pages += 1 + buffer.len() as u64 / PAGE_BYTES;
             shared.large_rows.record_write(&key, buffer.len());
-            let id = cached.id.unwrap_or(*next_row_id);
-            let is_update = cached.id.is_some();
+            let id = cached_row.id.unwrap_or(*next_row_id);
+            let is_update = cached_row.id.is_some();
             upsert_row(statements, (id, is_update), (partition, &key), buffer)?;
-            if let Some(sequence) = cached.change_sequence {
-                change_log::append(statements, sequence, id, (partition, &key, *state))?;
+            if let Some(sequence) = cached_row.change_sequence {
+                change_log::append(statements, sequence, id, (partition, &key, *state_hash))?;
             }
-            if cached.id.is_none() {
+            if cached_row.id.is_none() {
                 *next_row_id += 1;
-                // The row may have been deleted and reinserted within this transaction.
-                self.deleted.retain(|deleted| (deleted.0, &deleted.1) != (partition, &key));
+                // Remove the item from the list of deletions, in case it was deleted and reinserted
+                // within this transaction.
+                self.deleted_keys.retain(|deleted| (deleted.0, &deleted.1) != (partition, &key));
                 let bytes = u32::try_from(buffer.len()).unwrap_or(u32::MAX);
-                inserted.push(UnindexedEntry { partition, key, id, bytes });
+                inserted_rows.push(UnindexedEntry { partition, key, id, bytes });
             }
         }
-        let strict = self.strict.flush(self.writer, self.unindexed, shared)?;
-        inserted.extend(strict.inserted);
-        for (id, partition, key) in strict.deleted {
+        let strict_changes = self.strict_batch.flush(self.writer, self.unindexed_rows, shared)?;
+        inserted_rows.extend(strict_changes.inserted_rows);
+        for (id, partition, key) in strict_changes.deleted_rows {
             self.delete_row(id, partition, &key)?;
         }
         if has_extended_rows {
@@ -464,11 +478,11 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         self.writer.release_oversized_buffer();
         Ok(CommitEffects {
             dirty_pages,
-            inserted,
-            indexed,
-            deleted: self.deleted,
-            had_index_miss: self.had_index_miss | strict.had_index_miss,
-            dedup_cutoffs: self.strict.dedup_cutoffs,
+            inserted_rows,
+            indexed_rows,
+            deleted_keys: self.deleted_keys,
+            had_index_miss: self.had_index_miss | strict_changes.had_index_miss,
+            dedup_cutoffs: self.strict_batch.dedup_cutoffs,
             last_change_sequence: self.writer.last_change_sequence,
             evicted_key_generation: self
                 .writer

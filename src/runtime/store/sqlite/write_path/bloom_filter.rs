@@ -34,8 +34,8 @@ const BITS_PER_KEY: u32 = 5;
 type CacheLine = [u64; 8];
 const CACHE_LINE_COUNT: usize = FILTER_BYTES / size_of::<CacheLine>();
 
-/// The 64-bit hash must suffice: its top bits select the cache line, and nine further bits select
-/// each bit in it.
+/// Checks that a 64-bit hash has enough bits to select a cache line and `BITS_PER_KEY` positions (9
+/// bits each) within that line.
 const _: () = assert!(
     CACHE_LINE_COUNT.is_power_of_two()
         && CACHE_LINE_COUNT.trailing_zeros() + 9 * BITS_PER_KEY <= 64
@@ -131,27 +131,28 @@ impl BloomFilter {
         )?;
         let mut rows = select.query((partition, &key, LOAD_BATCH_SIZE as i64))?;
         let mut key_count = 0;
-        let mut last = (partition, key);
-        let mut second_last = last.clone();
+        let mut last_key = (partition, key);
+        let mut second_last_key = last_key.clone();
         while let Some(columns) = rows.next()? {
             let (partition, key) = (columns.get(0)?, columns.get_ref(1)?.as_blob()?);
-            if (partition, key) <= (last.0, &last.1[..]) {
+            if (partition, key) <= (last_key.0, &last_key.1[..]) {
                 return Err(out_of_order_error());
             }
             // Skip out-of-range partition numbers, which cannot belong to an item.
             if let Ok(partition) = u32::try_from(partition) {
                 self.insert(partition, key);
             }
-            std::mem::swap(&mut last, &mut second_last);
-            last.0 = partition;
-            last.1.clear();
-            last.1.extend_from_slice(key);
+            std::mem::swap(&mut last_key, &mut second_last_key);
+            last_key.0 = partition;
+            last_key.1.clear();
+            last_key.1.extend_from_slice(key);
             key_count += 1;
         }
-        // Resume from the second-to-last key. If corruption made the last key too large, resuming
-        // from it would skip keys, whereas rereading it exposes the bad order.
+        // Resume the next batch after the second-to-last key, so that the last key is read again.
+        // If corruption made the last key too large, the reread detects the wrong order instead of
+        // silently skipping keys.
         self.load_state = match key_count {
-            LOAD_BATCH_SIZE => LoadState::LoadedThrough(second_last.0, second_last.1),
+            LOAD_BATCH_SIZE => LoadState::LoadedThrough(second_last_key.0, second_last_key.1),
             _ => LoadState::Complete,
         };
         Ok(())
@@ -159,8 +160,8 @@ impl BloomFilter {
 }
 
 fn out_of_order_error() -> rusqlite::Error {
-    let corrupt = ffi::Error::new(ffi::SQLITE_CORRUPT);
-    rusqlite::Error::SqliteFailure(corrupt, Some("the index is out of order".to_owned()))
+    let corruption_error = ffi::Error::new(ffi::SQLITE_CORRUPT);
+    rusqlite::Error::SqliteFailure(corruption_error, Some("the index is out of order".to_owned()))
 }
 
 #[cfg(test)]
@@ -237,20 +238,20 @@ mod tests {
     #[test]
     fn keys_indexed_during_and_after_loading_are_never_excluded() {
         let (connection, mut filter) = create_index(2_000);
-        let mut next = 2_000;
+        let mut next_key_number = 2_000;
         for _ in 0..20 {
             filter.load_next_batch(&connection).expect("reads");
             // Add one key per partition, so that keys land both before and after the load cursor.
             for _ in 0..3 {
-                let (partition, key) = test_key(next);
+                let (partition, key) = test_key(next_key_number);
                 filter.add(partition, &key);
-                index_key(&connection, next);
-                next += 1;
+                index_key(&connection, next_key_number);
+                next_key_number += 1;
             }
         }
         assert!(!filter.is_loading());
-        assert!((0..next).all(|number| !excludes(&filter, number)));
-        assert!(excludes(&filter, next) || excludes(&filter, next + 1));
+        assert!((0..next_key_number).all(|number| !excludes(&filter, number)));
+        assert!(excludes(&filter, next_key_number) || excludes(&filter, next_key_number + 1));
     }
 
     #[test]

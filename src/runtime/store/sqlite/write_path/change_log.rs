@@ -65,13 +65,15 @@ pub fn hash_prefix(state: StateHash) -> i64 {
 
 /// Returns the ids of the tables that have records in the change log.
 fn logged_tables(connection: &Connection) -> rusqlite::Result<Vec<i64>> {
-    let mut next =
+    let mut select_next =
         connection.prepare_cached("SELECT min(table_id) FROM changes WHERE table_id > ?1")?;
     let mut tables = Vec::new();
-    let mut after = i64::MIN;
-    while let Some(table) = next.query_row([after], |row| row.get::<_, Option<i64>>(0))? {
+    let mut last_table_id = i64::MIN;
+    while let Some(table) =
+        select_next.query_row([last_table_id], |row| row.get::<_, Option<i64>>(0))?
+    {
         tables.push(table);
-        after = table;
+        last_table_id = table;
     }
     Ok(tables)
 }
@@ -79,13 +81,14 @@ fn logged_tables(connection: &Connection) -> rusqlite::Result<Vec<i64>> {
 /// Creates the change log's tables if necessary, and returns the latest sequence number.
 pub fn open(connection: &Connection) -> rusqlite::Result<u64> {
     connection.execute_batch(SCHEMA)?;
-    let mut head = file::get_property(connection, LAST_SEQUENCE_PROPERTY)?.unwrap_or_default();
+    let mut last_sequence =
+        file::get_property(connection, LAST_SEQUENCE_PROPERTY)?.unwrap_or_default();
     let mut last = connection.prepare("SELECT max(sequence) FROM changes WHERE table_id = ?1")?;
     for table in logged_tables(connection)? {
         let last = last.query_row([table], |row| row.get::<_, i64>(0))?;
-        head = head.max(last.cast_unsigned());
+        last_sequence = last_sequence.max(last.cast_unsigned());
     }
-    Ok(head)
+    Ok(last_sequence)
 }
 
 /// Sets which tables have a change feed, and deletes a batch of expired records. Returns the latest
@@ -96,7 +99,8 @@ pub fn apply_retention(
 ) -> rusqlite::Result<u64> {
     let connection = writer.statements.connection;
     if writer.change_feed_tables.is_empty() && !retention.tables.is_empty() {
-        // Lock out releases without a change log, whose writes would leave gaps in it.
+        // Raise the schema version to lock out older releases, which would write items without
+        // recording them in the change log.
         file::raise_schema_version(connection, file::SCHEMA_VERSION_EXTENDED_ROWS)?;
     }
     writer.change_feed_tables = retention.tables.iter().map(|(table, _)| *table).collect();
@@ -119,8 +123,8 @@ pub fn apply_retention(
         let markers = marker_times(table)?;
         match markers.last() {
             None => {
-                // Skip a sequence number, so that cursors from an earlier period in which the feed
-                // was enabled count as too old.
+                // Skip a sequence number, so that cursors issued before the change feed was
+                // re-enabled are rejected as expired.
                 writer.last_change_sequence += 1;
                 file::set_property(
                     connection,
@@ -194,10 +198,10 @@ pub fn retention_start(
 /// Deletes one batch of a table's oldest change records, with sequence numbers of at most `up_to`.
 fn delete_changes(writer: &mut WriterState<'_>, table: i64, up_to: i64) -> rusqlite::Result<()> {
     let connection = writer.statements.connection;
-    let first = connection
+    let first_sequence = connection
         .prepare_cached("SELECT min(sequence) FROM changes WHERE table_id = ?1")?
         .query_row([table], |row| row.get::<_, Option<i64>>(0))?;
-    if first.is_none_or(|first| first > up_to) {
+    if first_sequence.is_none_or(|first_sequence| first_sequence > up_to) {
         return Ok(());
     }
     // Persist the latest sequence number first, because the record that holds it may be deleted.

@@ -19,8 +19,8 @@ use crate::sqlite::OpenError;
 use crate::sqlite::files::file::{self, Database};
 use crate::sqlite::files::vfs::checkpoint_pacing;
 
-/// Maximum number of passes per checkpoint. Each pass copies the pages written during the previous
-/// one, so they shrink quickly.
+/// Maximum number of passes per WAL checkpoint. Each pass copies only the pages written during the
+/// previous pass, so the passes quickly get shorter.
 const MAX_CHECKPOINT_PASSES: usize = 4;
 /// Number of WAL pages that may be left for the writer to checkpoint, which takes about a
 /// millisecond.
@@ -75,7 +75,7 @@ enum CheckpointState {
 #[derive(Default)]
 struct CheckpointSlot {
     state: Mutex<CheckpointState>,
-    changed: Condvar,
+    state_changed: Condvar,
 }
 
 impl CheckpointSlot {
@@ -85,7 +85,7 @@ impl CheckpointSlot {
 
     fn set(&self, state: CheckpointState) {
         *self.state() = state;
-        self.changed.notify_all();
+        self.state_changed.notify_all();
     }
 }
 
@@ -117,7 +117,7 @@ impl CheckpointHandle {
             };
         }
         while wait && matches!(*state, CheckpointState::InProgress) {
-            let wait_result = self.slot.changed.wait(state);
+            let wait_result = self.slot.state_changed.wait(state);
             state = wait_result.unwrap_or_else(PoisonError::into_inner);
         }
         match std::mem::take(&mut *state) {
@@ -203,12 +203,12 @@ impl CheckpointTarget {
         let mut previous_remaining = u64::MAX;
         for _ in 0..MAX_CHECKPOINT_PASSES {
             release_snapshots();
-            let remaining = file::checkpoint(&self.connection, false)?.remaining_pages;
+            let remaining_pages = file::checkpoint(&self.connection, false)?.remaining_pages;
             // Stop when few pages remain, or when open snapshots prevent further progress.
-            if remaining <= MAX_REMAINING_PAGES || remaining >= previous_remaining {
+            if remaining_pages <= MAX_REMAINING_PAGES || remaining_pages >= previous_remaining {
                 break;
             }
-            previous_remaining = remaining;
+            previous_remaining = remaining_pages;
         }
         // SQLite fsyncs the database only when the writer completes the checkpoint. Flush now, so
         // that the writer's fsync is fast.
@@ -267,8 +267,8 @@ mod tests {
         insert_rows(&connection, 200..260);
         assert!(matches!(handle.start_or_poll(true), Ok(CheckpointProgress::Done)));
         assert!(database_file_bytes(&dir) > before + 200 * 3000);
-        let remaining = file::checkpoint(&connection, false).expect("checkpoint");
-        assert_eq!(remaining.remaining_pages, 0);
+        let checkpoint_result = file::checkpoint(&connection, false).expect("checkpoint");
+        assert_eq!(checkpoint_result.remaining_pages, 0);
         let wal_path = file::wal_path(dir.path(), 0);
         // The WAL is preallocated, so its length does not reveal a restart. Use the checkpoint
         // sequence number in its header.
@@ -284,7 +284,7 @@ mod tests {
     fn checkpoint_is_flushed_in_chunks() {
         let (dir, connection) = database_with_wal();
         insert_rows(&connection, 200..600);
-        let before = database_file_bytes(&dir);
+        let bytes_before = database_file_bytes(&dir);
         let (mut checkpointer, handle) = open_checkpointer(&dir);
         let flushed_ranges = Arc::new(Mutex::new(Vec::new()));
         let recorder = flushed_ranges.clone();
@@ -295,7 +295,7 @@ mod tests {
         checkpoint_pacing::enable_pacing(&mut checkpointer.targets[0].connection, Box::new(flush));
         let thread = thread::spawn(|| checkpointer.run());
         assert!(matches!(handle.start_or_poll(true), Ok(CheckpointProgress::Done)));
-        let checkpointed_bytes = database_file_bytes(&dir) - before;
+        let checkpointed_bytes = database_file_bytes(&dir) - bytes_before;
         let flushed_ranges = flushed_ranges.lock().expect("not poisoned");
         let lengths = flushed_ranges.iter().map(|range| range.end - range.start);
         assert!(checkpointed_bytes > 4 * checkpoint_pacing::FLUSH_CHUNK_BYTES);
@@ -338,10 +338,10 @@ mod tests {
             target.descriptor = SharedFile::open(Path::new("/dev/null")).expect("opens");
         };
         let simulate_full_disk = |target: &mut CheckpointTarget| {
-            let full = || std::io::Error::from(std::io::ErrorKind::StorageFull);
+            let disk_full_error = || std::io::Error::from(std::io::ErrorKind::StorageFull);
             checkpoint_pacing::enable_pacing(
                 &mut target.connection,
-                Box::new(move |_| Err(full())),
+                Box::new(move |_| Err(disk_full_error())),
             );
         };
         type InjectFault<'a> = &'a dyn Fn(&mut CheckpointTarget);

@@ -22,8 +22,9 @@ impl CommitLatencyHistogram {
 
     /// Copies the histogram into the store's statistics.
     pub fn export(&self, stats: &mut StoreStats) {
-        for (exported, count) in stats.commit_latency_histogram.iter_mut().zip(&self.buckets) {
-            *exported = count.load(Ordering::Relaxed);
+        for (exported_count, count) in stats.commit_latency_histogram.iter_mut().zip(&self.buckets)
+        {
+            *exported_count = count.load(Ordering::Relaxed);
         }
         stats.total_commit_us = self.total_us.load(Ordering::Relaxed);
     }

@@ -17,7 +17,7 @@ use super::write_op::WriteOp;
 
 /// The reserve for deletions is 1/16 of the disk size, up to `MAX_RESERVE_BYTES`.
 const RESERVE_DIVISOR: u64 = 16;
-/// Maximum disk space reserved for deletions: enough for about ten thousand between two
+/// Maximum disk space reserved for deletions: enough for about ten thousand deletions between two
 /// checkpoints.
 const MAX_RESERVE_BYTES: u64 = 64 << 20;
 /// Maximum number of bytes written before free space is checked again, since other processes also
@@ -27,7 +27,8 @@ const MAX_BYTES_BETWEEN_CHECKS: u64 = 8 << 20;
 /// Tracks the disk space available to all writers of a store.
 pub struct DiskSpaceMonitor {
     dir: PathBuf,
-    /// Total size of the pages in all WALs, by which checkpoints may grow the databases.
+    /// Total size of the pages in all WALs. Checkpoints may grow the database files by up to this
+    /// amount.
     wal_bytes: AtomicU64,
 }
 
@@ -59,24 +60,30 @@ impl DiskSpaceMonitor {
             return WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS);
         };
         let wal_bytes = self.wal_bytes.load(Ordering::Relaxed);
-        let (free, size) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
-        write_budget(free, size, wal_bytes, free_page_bytes)
+        let (free_bytes, disk_size_bytes) =
+            (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
+        write_budget(free_bytes, disk_size_bytes, wal_bytes, free_page_bytes)
     }
 }
 
 /// Computes the write budget after subtracting the reserve and the growth expected from
 /// checkpoints.
-fn write_budget(free: u64, size: u64, wal_bytes: u64, free_page_bytes: u64) -> WriteBudget {
-    let reserve = (size / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES);
-    // Rows that fit into free pages grow only the WAL, and only temporarily, so half the reserve
-    // suffices.
+fn write_budget(
+    free_bytes: u64,
+    disk_size_bytes: u64,
+    wal_bytes: u64,
+    free_page_bytes: u64,
+) -> WriteBudget {
+    let reserve = (disk_size_bytes / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES);
+    // If the database has more free page space than the reserve, require only half the reserve: new
+    // rows then reuse those pages and grow only the WAL, temporarily.
     let (min_free_bytes, pending_growth) = if free_page_bytes > reserve {
         (reserve / 2, wal_bytes.saturating_sub(free_page_bytes))
     } else {
         (reserve, wal_bytes)
     };
     // Allow for write amplification: each row is written to the WAL and then to the database.
-    let budget = free.saturating_sub(min_free_bytes + pending_growth) / 4;
+    let budget = free_bytes.saturating_sub(min_free_bytes + pending_growth) / 4;
     if budget >= reserve / 64 && budget > 0 {
         WriteBudget::Available(budget.min(MAX_BYTES_BETWEEN_CHECKS))
     } else {
@@ -110,8 +117,8 @@ mod tests {
 
     #[test]
     fn budget_preserves_reserve_and_accounts_for_free_pages() {
-        let budget_for = |free, wal_bytes, free_page_bytes| {
-            write_budget(free * MIB, 160 * MIB, wal_bytes * MIB, free_page_bytes * MIB)
+        let budget_for = |free_mib, wal_mib, free_page_mib| {
+            write_budget(free_mib * MIB, 160 * MIB, wal_mib * MIB, free_page_mib * MIB)
         };
         assert_eq!(budget_for(100, 0, 0), WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS));
         assert_eq!(budget_for(18, 0, 0), WriteBudget::Available(2 * MIB));
@@ -121,8 +128,11 @@ mod tests {
         assert_eq!(budget_for(9, 8, 20), WriteBudget::Available(MIB), "free pages are reused");
         assert_eq!(budget_for(5, 0, 20), WriteBudget::Exhausted);
         // On a large disk, the reserve is capped at `MAX_RESERVE_BYTES`.
-        let large = 1 << 40;
-        assert_ne!(write_budget(MAX_RESERVE_BYTES + 4 * MIB, large, 0, 0), WriteBudget::Exhausted);
-        assert_eq!(write_budget(MAX_RESERVE_BYTES, large, 0, 0), WriteBudget::Exhausted);
+        let large_disk_bytes = 1 << 40;
+        assert_ne!(
+            write_budget(MAX_RESERVE_BYTES + 4 * MIB, large_disk_bytes, 0, 0),
+            WriteBudget::Exhausted
+        );
+        assert_eq!(write_budget(MAX_RESERVE_BYTES, large_disk_bytes, 0, 0), WriteBudget::Exhausted);
     }
 }

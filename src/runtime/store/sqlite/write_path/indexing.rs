@@ -15,11 +15,11 @@ use crate::sqlite::{SharedState, file_for_partition};
 /// that this transaction has deleted.
 pub fn index_pending_rows(
     writer: &mut WriterState<'_>,
-    unindexed: &UnindexedRows,
+    unindexed_rows: &UnindexedRows,
     deleted: &[(Partition, ItemKey)],
     shared: &SharedState,
 ) -> rusqlite::Result<Vec<UnindexedRow>> {
-    let Some((mut batch, cursor)) = unindexed.next_batch(&writer.indexing_cursor) else {
+    let Some((mut batch, cursor)) = unindexed_rows.next_batch(&writer.indexing_cursor) else {
         return Ok(Vec::new());
     };
     if !deleted.is_empty() {
@@ -27,7 +27,7 @@ pub fn index_pending_rows(
             !deleted.iter().any(|(partition, key)| *partition == row.partition && *key == row.key)
         });
     }
-    let mut filter = unindexed.filter();
+    let mut filter = unindexed_rows.filter();
     for row in &batch {
         filter.add(row.partition, row.key.as_bytes());
     }
@@ -51,10 +51,10 @@ pub fn index_pending_rows(
     }
     writer.indexing_cursor = cursor;
     writer.indexed_since_watermark += batch.len();
-    if writer.indexed_since_watermark >= unindexed.limits().rows_per_watermark_update() {
-        // Rows inserted by this transaction get higher ids than all existing rows, so they stay
-        // above the watermark.
-        let watermark = unindexed.min_row_id(&batch).unwrap_or(writer.next_row_id);
+    if writer.indexed_since_watermark >= unindexed_rows.limits().rows_per_watermark_update() {
+        // Advance the watermark to the lowest row id that is still unindexed. Rows that this
+        // transaction inserts get ids of at least `next_row_id`, so none falls below the watermark.
+        let watermark = unindexed_rows.min_row_id(&batch).unwrap_or(writer.next_row_id);
         file::set_property(
             writer.statements.connection,
             INDEXED_BELOW_PROPERTY,
@@ -80,8 +80,8 @@ fn index_row(
         .prepare_cached("UPDATE places SET id = ?3 WHERE partition = ?1 AND key = ?2 AND id <> ?3")?
         .execute(params)?;
     if updated_count == 1 {
-        // The key was already indexed, so an earlier lookup missed its row because of index
-        // corruption.
+        // Flag the file as corrupt: the index already had this item key under another row id, so an
+        // earlier lookup must have missed that entry.
         let file = file_for_partition(row.partition, shared.file_count());
         shared.mark_suspect(file, "an index entry points to an outdated row");
     }

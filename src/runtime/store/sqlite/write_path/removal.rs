@@ -17,27 +17,27 @@ impl WriteBatch<'_, '_> {
         state: StateHash,
         shared: &SharedState,
     ) -> rusqlite::Result<(Option<LeafChange>, bool)> {
-        let cached = match self.load_row(partition, key)? {
-            Ok(cached) => cached,
+        let cached_row = match self.load_row(partition, key)? {
+            Ok(cached_row) => cached_row,
             // Keep the row: the expected hash came from a readable row, so an unreadable one cannot
             // match.
-            Err(unreadable) => {
-                shared.record_unreadable_row(partition, key, &unreadable.corruption);
+            Err(unreadable_row) => {
+                shared.record_unreadable_row(partition, key, &unreadable_row.corruption);
                 return Ok((None, false));
             }
         };
-        let old_hash = cached.row.as_ref().map(|(_, state)| *state);
+        let old_hash = cached_row.row.as_ref().map(|(_, state)| *state);
         if old_hash == Some(state) {
-            cached.row = None;
-            cached.is_dirty = true;
+            cached_row.row = None;
+            cached_row.is_dirty = true;
         }
-        let is_absent = cached.row.is_none();
+        let is_absent = cached_row.row.is_none();
         let leaf = (is_absent && old_hash.is_some()).then(|| LeafChange {
             partition,
             key: key.clone(),
-            before: old_hash,
-            after: None,
-            repaired: false,
+            old_hash,
+            new_hash: None,
+            replaced_corrupt_row: false,
             log_entry: None,
         });
         Ok((leaf, is_absent))
@@ -51,18 +51,18 @@ impl WriteBatch<'_, '_> {
         delivered_hash: Option<StateHash>,
         shared: &SharedState,
     ) -> rusqlite::Result<Option<LeafChange>> {
-        self.other_pages += 3;
-        if let Some(delivered) = delivered_hash {
+        self.non_item_pages += 3;
+        if let Some(expected_hash) = delivered_hash {
             match self.load_row(partition, key)? {
-                Ok(cached) => {
-                    if cached.row.as_ref().is_some_and(|row| row.1 != delivered) {
+                Ok(cached_row) => {
+                    if cached_row.row.as_ref().is_some_and(|row| row.1 != expected_hash) {
                         return Ok(None);
                     }
                 }
                 // Keep the hint: the delivered state came from a readable row, so an unreadable one
                 // cannot match.
-                Err(unreadable) => {
-                    shared.record_unreadable_row(partition, key, &unreadable.corruption);
+                Err(unreadable_row) => {
+                    shared.record_unreadable_row(partition, key, &unreadable_row.corruption);
                     return Ok(None);
                 }
             }
@@ -70,11 +70,11 @@ impl WriteBatch<'_, '_> {
         let mut delete = self.connection().prepare_cached(
             "DELETE FROM hints WHERE sequence = ?1 AND partition = ?2 AND key = ?3",
         )?;
-        let deleted = delete.execute((id.sequence, partition.0, key.as_bytes()))?;
+        let deleted_count = delete.execute((id.sequence, partition.0, key.as_bytes()))?;
         drop(delete);
         // Delete the row only if this call removed the hint. An already deleted hint proves nothing
         // about the current row.
-        let (Some(delivered), 1..) = (delivered_hash, deleted) else {
+        let (Some(expected_hash), 1..) = (delivered_hash, deleted_count) else {
             return Ok(None);
         };
         let has_other_hints = self
@@ -84,7 +84,7 @@ impl WriteBatch<'_, '_> {
         if has_other_hints {
             return Ok(None);
         }
-        let (leaf, _) = self.delete_if_unchanged(partition, key, delivered, shared)?;
+        let (leaf, _) = self.delete_if_unchanged(partition, key, expected_hash, shared)?;
         Ok(leaf)
     }
 
@@ -98,11 +98,11 @@ impl WriteBatch<'_, '_> {
     ) -> rusqlite::Result<Option<LeafChange>> {
         let (leaf, is_absent) = self.delete_if_unchanged(partition, key, state, shared)?;
         if drop_hints && is_absent {
-            let deleted = self
+            let deleted_count = self
                 .connection()
                 .prepare_cached("DELETE FROM hints WHERE partition = ?1 AND key = ?2")?
                 .execute((partition.0, key.as_bytes()))?;
-            self.other_pages += 3 * deleted as u64;
+            self.non_item_pages += 3 * deleted_count as u64;
         }
         Ok(leaf)
     }
@@ -120,7 +120,7 @@ impl WriteBatch<'_, '_> {
             self.connection()
                 .prepare_cached("DELETE FROM hints WHERE partition = ?1 AND key = ?2")?
                 .execute((partition.0, key.as_bytes()))?;
-            self.other_pages += 5;
+            self.non_item_pages += 5;
         }
         Ok(())
     }
@@ -137,7 +137,7 @@ impl WriteBatch<'_, '_> {
         connection
             .prepare_cached("DELETE FROM places WHERE partition = ?1 AND key = ?2")?
             .execute((partition.0, key.as_bytes()))?;
-        self.deleted.push((partition, key.clone()));
+        self.deleted_keys.push((partition, key.clone()));
         Ok(())
     }
 }

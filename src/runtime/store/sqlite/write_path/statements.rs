@@ -66,9 +66,9 @@ pub struct PreparedStatements<'c> {
     /// Appends an entry to a Raft log.
     pub insert_log_entry: LazyStatement<'c>,
     /// Inserts a row of responses into the deduplication table.
-    pub insert_responses: LazyStatement<'c>,
+    pub insert_dedup_row: LazyStatement<'c>,
     /// Selects the next row of the deduplication table, for garbage collection.
-    pub select_next_responses: LazyStatement<'c>,
+    pub select_next_dedup_row: LazyStatement<'c>,
     /// Looks up an idempotency key that was evicted from an item's causal context.
     pub select_evicted_key: LazyStatement<'c>,
     /// Stores an idempotency key that was evicted from an item's causal context.
@@ -77,36 +77,40 @@ pub struct PreparedStatements<'c> {
 
 impl<'c> PreparedStatements<'c> {
     fn new(connection: &'c Connection) -> Self {
-        let lazy = |sql| LazyStatement::new(connection, sql);
+        let lazy_statement = |sql| LazyStatement::new(connection, sql);
         PreparedStatements {
             connection,
-            begin: lazy("BEGIN IMMEDIATE"),
-            commit: lazy("COMMIT"),
-            select_row_by_key: lazy(
+            begin: lazy_statement("BEGIN IMMEDIATE"),
+            commit: lazy_statement("COMMIT"),
+            select_row_by_key: lazy_statement(
                 "SELECT p.id, i.row FROM places p LEFT JOIN items i ON i.id = p.id
                  WHERE p.partition = ?1 AND p.key = ?2",
             ),
-            select_row_id: lazy("SELECT id FROM places WHERE partition = ?1 AND key = ?2"),
-            select_row_by_id: lazy("SELECT id, row FROM items WHERE id = ?1"),
-            insert_row: lazy("INSERT INTO items(id, partition, key, row) VALUES(?1, ?2, ?3, ?4)"),
-            update_row: lazy("UPDATE items SET row = ?2 WHERE id = ?1"),
-            insert_index_entries: lazy(
+            select_row_id: lazy_statement(
+                "SELECT id FROM places WHERE partition = ?1 AND key = ?2",
+            ),
+            select_row_by_id: lazy_statement("SELECT id, row FROM items WHERE id = ?1"),
+            insert_row: lazy_statement(
+                "INSERT INTO items(id, partition, key, row) VALUES(?1, ?2, ?3, ?4)",
+            ),
+            update_row: lazy_statement("UPDATE items SET row = ?2 WHERE id = ?1"),
+            insert_index_entries: lazy_statement(
                 "INSERT OR IGNORE INTO places(partition, key, id) VALUES
                  (?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?),
                  (?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?)",
             ),
-            insert_change: lazy(
+            insert_change: lazy_statement(
                 "INSERT INTO changes(table_id, sequence, item, partition, state, key)
                  VALUES(?1, ?2, ?3, ?4, ?5, ?6)",
             ),
-            insert_log_entry: lazy(raft_log::INSERT_ENTRY_SQL),
-            insert_responses: lazy("INSERT INTO answers(id, answers) VALUES(?1, ?2)"),
-            select_next_responses: lazy(
+            insert_log_entry: lazy_statement(raft_log::INSERT_ENTRY_SQL),
+            insert_dedup_row: lazy_statement("INSERT INTO answers(id, answers) VALUES(?1, ?2)"),
+            select_next_dedup_row: lazy_statement(
                 "SELECT id, answers FROM answers WHERE id > ?1 ORDER BY id LIMIT 1",
             ),
-            select_evicted_key: lazy(evicted_keys::SELECT_KEY_SQL),
-            insert_evicted_key: lazy(evicted_keys::INSERT_KEY_SQL),
-            insert_index_entry: lazy(
+            select_evicted_key: lazy_statement(evicted_keys::SELECT_KEY_SQL),
+            insert_evicted_key: lazy_statement(evicted_keys::INSERT_KEY_SQL),
+            insert_index_entry: lazy_statement(
                 "INSERT OR IGNORE INTO places(partition, key, id) VALUES(?1, ?2, ?3)",
             ),
         }
@@ -120,7 +124,8 @@ pub struct WriterState<'c> {
     pub next_row_id: i64,
     /// The position in the key space at which deferred indexing resumes.
     pub indexing_cursor: IndexingCursor,
-    /// Number of rows indexed since the indexing watermark was last persisted.
+    /// Number of rows indexed since the indexing watermark (the row id below which all rows are
+    /// indexed) was last persisted.
     pub indexed_since_watermark: usize,
     /// Reusable buffer for encoding rows.
     pub buffer: Vec<u8>,

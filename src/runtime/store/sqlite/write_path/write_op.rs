@@ -14,8 +14,8 @@ use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
 /// Approximate memory use of a request apart from its values: key, causal context and list nodes.
 pub const REQUEST_OVERHEAD_BYTES: usize = 256;
 
-/// A delivered hint. If the state hash is set, the row is deleted too, provided that it still has
-/// that hash.
+/// A hint to delete after delivery. If the state hash is `Some`, the hinted row is deleted too,
+/// provided that the row still has that hash and no other hints.
 pub type DeliveredHint = (HintId, Partition, ItemKey, Option<StateHash>);
 
 /// A write operation queued for a database file's writer thread.
@@ -80,7 +80,7 @@ impl WriteOp {
 
     /// Returns the write's approximate size in memory.
     pub fn size_bytes(&self) -> usize {
-        let payload = match self {
+        let payload_bytes = match self {
             WriteOp::Update { mutation, .. } => match mutation {
                 Mutation::Write { write, .. } => write.value.as_ref().map_or(0, Bytes::len),
                 Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => {
@@ -104,7 +104,7 @@ impl WriteOp {
             | WriteOp::SetChangeRetention(_)
             | WriteOp::ExpireEvictedKeys { .. } => 0,
         };
-        payload + REQUEST_OVERHEAD_BYTES
+        payload_bytes + REQUEST_OVERHEAD_BYTES
     }
 }
 
@@ -119,30 +119,32 @@ pub struct CommitEffects {
     /// Estimated number of pages that the transaction wrote to the WAL.
     pub dirty_pages: u64,
     /// Newly inserted rows, which are not in the on-disk key index yet.
-    pub inserted: Vec<UnindexedEntry>,
+    pub inserted_rows: Vec<UnindexedEntry>,
     /// Rows that the transaction added to the on-disk key index.
-    pub indexed: Vec<UnindexedEntry>,
+    pub indexed_rows: Vec<UnindexedEntry>,
     /// Keys of the rows that the transaction deleted.
-    pub deleted: Vec<(Partition, ItemKey)>,
+    pub deleted_keys: Vec<(Partition, ItemKey)>,
     /// Whether a key index lookup found nothing, in which case the Bloom filter is worth building.
     pub had_index_miss: bool,
     /// The latest change log sequence number after the transaction.
     pub last_change_sequence: u64,
-    /// The current generation of evicted idempotency keys, if the writer has loaded it.
+    /// The current generation (time bucket number) of evicted idempotency keys, or `None` if the
+    /// writer has not loaded it.
     pub evicted_key_generation: Option<u64>,
-    /// The Raft groups whose response expiry cutoff changed, with the new cutoff.
+    /// The Raft groups whose expiry cutoff for deduplication records changed, each with its new
+    /// cutoff time.
     pub dedup_cutoffs: Vec<(Partition, u64)>,
 }
 
 impl CommitEffects {
     /// Publishes the commit to readers. The order matters: add new rows to the in-memory index,
     /// invalidate older snapshots, then evict indexed and deleted rows.
-    pub fn publish(self, unindexed: &UnindexedRows, invalidate_snapshots: impl FnOnce()) {
-        unindexed.add(self.inserted);
+    pub fn publish(self, unindexed_rows: &UnindexedRows, invalidate_snapshots: impl FnOnce()) {
+        unindexed_rows.add(self.inserted_rows);
         invalidate_snapshots();
-        let indexed = self.indexed.iter().map(|row| (row.partition, &row.key));
-        let deleted = self.deleted.iter().map(|(partition, key)| (*partition, key));
-        unindexed.evict(indexed.chain(deleted));
+        let indexed_keys = self.indexed_rows.iter().map(|row| (row.partition, &row.key));
+        let deleted_keys = self.deleted_keys.iter().map(|(partition, key)| (*partition, key));
+        unindexed_rows.evict(indexed_keys.chain(deleted_keys));
     }
 }
 

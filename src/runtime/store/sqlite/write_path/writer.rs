@@ -216,13 +216,13 @@ impl<'c> Writer<'c> {
     fn publish_commit(&self, mut effects: CommitEffects) {
         let last_change_sequence = &self.ctx.shared.last_change_sequences[self.ctx.file as usize];
         last_change_sequence.store(effects.last_change_sequence, Ordering::SeqCst);
-        let unindexed = &self.ctx.shared.unindexed[self.ctx.file as usize];
+        let unindexed_rows = &self.ctx.shared.unindexed_rows[self.ctx.file as usize];
         let evicted_key_generation = effects.evicted_key_generation;
         let dedup_table = &self.ctx.shared.dedup_table;
         dedup_table.update_cutoffs(std::mem::take(&mut effects.dedup_cutoffs));
-        effects.publish(unindexed, || self.ctx.inline_readers.advance_epoch(self.ctx.file));
-        // Publish the generation last, so that a reader that sees it also sees the commit that
-        // started it.
+        effects.publish(unindexed_rows, || self.ctx.inline_readers.advance_epoch(self.ctx.file));
+        // Publish the generation (time bucket number) of evicted idempotency keys last, so that a
+        // reader that sees the new number also sees the commit that introduced it.
         if let Some(generation) = evicted_key_generation {
             self.ctx.shared.evicted_key_generations[self.ctx.file as usize]
                 .store(generation, Ordering::SeqCst);
@@ -238,7 +238,7 @@ impl<'c> Writer<'c> {
         };
         for change in changes {
             let cache = &self.ctx.shared.state_hashes;
-            cache.set(change.partition, &change.key, change.after);
+            cache.set(change.partition, &change.key, change.new_hash);
         }
     }
 
@@ -313,9 +313,10 @@ impl<'c> Writer<'c> {
     }
 
     fn refresh_disk_budget(&mut self) -> WriteBudget {
-        let free = self.connection.prepare_cached("PRAGMA freelist_count");
-        let free = free.and_then(|mut free| free.query_row([], |row| row.get::<_, i64>(0)));
-        let free_page_bytes = free.unwrap_or_default().cast_unsigned() * file::PAGE_BYTES;
+        let free_pages = self.connection.prepare_cached("PRAGMA freelist_count");
+        let free_pages = free_pages
+            .and_then(|mut free_pages| free_pages.query_row([], |row| row.get::<_, i64>(0)));
+        let free_page_bytes = free_pages.unwrap_or_default().cast_unsigned() * file::PAGE_BYTES;
         let budget = self.ctx.shared.disk_space.check_budget(free_page_bytes);
         if let WriteBudget::Available(bytes) = budget {
             (self.disk_budget_bytes, self.is_low_on_space) = (bytes, false);
@@ -347,15 +348,14 @@ impl<'c> Writer<'c> {
         &mut self,
         jobs: &[WriterJob],
     ) -> Result<(Replies, CommitEffects), TransactionError> {
-        let first = match &jobs[0].request {
+        let first_write = match &jobs[0].request {
             WriterRequest::OrderedRead(read) => {
                 return Ok((vec![self.execute_read(read)], CommitEffects::default()));
             }
-            WriterRequest::Write(first) => first,
+            WriterRequest::Write(first_write) => first_write,
         };
-        let force_fsync = first.needs_own_transaction();
-        let needs_space =
-            |job: &WriterJob| matches!(&job.request, WriterRequest::Write(c) if adds_values(c));
+        let force_fsync = first_write.needs_own_transaction();
+        let needs_space = |job: &WriterJob| matches!(&job.request, WriterRequest::Write(write_op) if adds_values(write_op));
         let has_disk_space =
             self.disk_budget_bytes > 0 || !jobs.iter().any(needs_space) || self.has_disk_space();
         let (connection, configured_durability) = (self.connection, self.ctx.durability);
@@ -369,26 +369,28 @@ impl<'c> Writer<'c> {
         set_durability(Durability::Commit)?;
         self.begin().map_err(TransactionError::BeforeCommit)?;
         let shared = &self.ctx.shared;
-        let unindexed = &shared.unindexed[self.ctx.file as usize];
-        let mut batch = WriteBatch::new(&mut self.state, unindexed);
+        let unindexed_rows = &shared.unindexed_rows[self.ctx.file as usize];
+        let mut batch = WriteBatch::new(&mut self.state, unindexed_rows);
         let mut replies = Vec::with_capacity(jobs.len());
         for WriterJob { request, .. } in jobs {
-            let full = batch.bytes() > MAX_BATCH_BYTES;
-            let WriterRequest::Write(change) = request else { break };
-            if !replies.is_empty() && (force_fsync || request.needs_own_transaction() || full) {
+            let is_batch_full = batch.bytes() > MAX_BATCH_BYTES;
+            let WriterRequest::Write(write_op) = request else { break };
+            if !replies.is_empty()
+                && (force_fsync || request.needs_own_transaction() || is_batch_full)
+            {
                 break;
             }
-            if !has_disk_space && adds_values(change) {
+            if !has_disk_space && adds_values(write_op) {
                 replies.push(Err(StoreError::Full));
                 continue;
             }
-            let result = batch.execute(change, shared);
+            let result = batch.execute(write_op, shared);
             replies.push(result.map_err(TransactionError::BeforeCommit)?);
         }
         let effects = batch.flush(shared).map_err(TransactionError::BeforeCommit)?;
         self.commit().map_err(TransactionError::DuringCommit)?;
-        let has_recovered = |last: &mut Stopwatch| {
-            Duration::from_nanos(last.elapsed_ns()) >= DISK_FULL_RECOVERY_DELAY
+        let has_recovered = |since_disk_full: &mut Stopwatch| {
+            Duration::from_nanos(since_disk_full.elapsed_ns()) >= DISK_FULL_RECOVERY_DELAY
         };
         if self.last_disk_full.take_if(has_recovered).is_some() {
             tracing::info!(file = self.ctx.file, "disk space is available again");
@@ -448,8 +450,8 @@ impl<'c> Writer<'c> {
             return;
         }
         let file = self.ctx.file;
-        let unindexed = &self.ctx.shared.unindexed[file as usize];
-        let result = unindexed.filter().load_next_batch(self.connection);
+        let unindexed_rows = &self.ctx.shared.unindexed_rows[file as usize];
+        let result = unindexed_rows.filter().load_next_batch(self.connection);
         if let Err(error) = result {
             tracing::warn!(file, %error, "failed to read the key index; disabling its Bloom filter");
             self.ctx.shared.mark_suspect_if_corrupt(file, &error);
@@ -459,8 +461,8 @@ impl<'c> Writer<'c> {
     /// Starts or completes a checkpoint if the WAL is large enough. Runs after the responses are
     /// sent; the checkpoint thread does most of the work.
     fn checkpoint_if_due(&mut self) {
-        // While a reader pins the WAL, retry at the usual page interval, and block on the reader
-        // only each time the WAL has doubled.
+        // Do not count WAL pages pinned by a reader toward the checkpoint threshold, and wait for
+        // that reader again only once the WAL has doubled in size.
         let threshold_pages = if self.is_low_on_space {
             LOW_SPACE_CHECKPOINT_PAGES
         } else {
@@ -501,7 +503,8 @@ impl<'c> Writer<'c> {
                     self.ctx.shared.mark_suspect_if_corrupt(self.ctx.file, error);
                 }
                 tracing::error!(file = self.ctx.file, error = %failure, "a checkpoint failed; the WAL keeps growing");
-                // Retry the checkpoint after another threshold's worth of pages.
+                // Reset the WAL page count, so that the checkpoint is retried only when the
+                // threshold is reached again.
                 self.set_wal_pages(0);
             }
         }
@@ -510,9 +513,9 @@ impl<'c> Writer<'c> {
     /// Updates the statistic of free bytes in the database file. The file never shrinks; new rows
     /// reuse its free pages.
     fn update_free_bytes(&self) {
-        let free =
+        let free_pages =
             self.connection.pragma_query_value(None, "freelist_count", |row| row.get::<_, u32>(0));
-        if let Ok(pages) = free {
+        if let Ok(pages) = free_pages {
             let free_bytes = &self.ctx.shared.free_bytes[self.ctx.file as usize];
             free_bytes.store(u64::from(pages) * file::PAGE_BYTES, Ordering::Relaxed);
         }

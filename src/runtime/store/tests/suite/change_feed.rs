@@ -42,8 +42,11 @@ fn execute_feed_request(
     store: &(impl Store + ?Sized),
     feed_request: ChangeLogRead,
 ) -> Option<ChangeBatch> {
-    let request =
-        StoreRequest::ReadChanges { params: feed_request, class: 3, max_bytes: usize::MAX };
+    let request = StoreRequest::ReadChanges {
+        params: feed_request,
+        replication_factor: 3,
+        max_bytes: usize::MAX,
+    };
     match execute(store, request) {
         Ok(StoreReply::Changes(page)) => page,
         other => panic!("unexpected reply: {other:?}"),
@@ -87,17 +90,24 @@ pub fn change_feed_returns_latest_state_once(store: &impl TestStore) {
         execute(store, update(0, name, sync.clone(), vec![])).expect("syncs");
         execute(store, update(0, name, sync, vec![])).expect("changes nothing");
     }
-    let first = read_feed(store, &[0], ChangeLogStart::After(page.position), 1).expect("kept");
-    assert_eq!((page_items(&first), first.done), (vec![item_with_value("c", "theirs")], false));
-    let second = read_feed(store, &[0], ChangeLogStart::After(first.position), 9).expect("kept");
-    assert_eq!((page_items(&second), second.done), (vec![item_with_value("d", "theirs")], true));
+    let first_page = read_feed(store, &[0], ChangeLogStart::After(page.position), 1).expect("kept");
+    assert_eq!(
+        (page_items(&first_page), first_page.done),
+        (vec![item_with_value("c", "theirs")], false)
+    );
+    let second_page =
+        read_feed(store, &[0], ChangeLogStart::After(first_page.position), 9).expect("kept");
+    assert_eq!(
+        (page_items(&second_page), second_page.done),
+        (vec![item_with_value("d", "theirs")], true)
+    );
     // A purged row appears in the change feed as a deletion.
     let items = vec![(key("d"), state_hash_of(store, 0, "d"))];
     let purge = StoreRequest::DeleteRows { partition: Partition(0), items, hints: false };
     execute(store, purge).expect("forgets");
-    let all = read_feed(store, &[0, 1], ChangeLogStart::Start, 9).expect("kept");
-    assert_eq!(all.rows.len(), 5);
-    assert!(all.rows.iter().any(|row| row.key == key("d") && row.set.is_empty()));
+    let full_page = read_feed(store, &[0, 1], ChangeLogStart::Start, 9).expect("kept");
+    assert_eq!(full_page.rows.len(), 5);
+    assert!(full_page.rows.iter().any(|row| row.key == key("d") && row.set.is_empty()));
 }
 
 pub fn disabled_change_feed_records_nothing(store: &impl TestStore) {
@@ -122,32 +132,33 @@ pub fn changes_expire_after_retention_period(store: &impl TestStore) {
     let start = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
     put(store, 0, "a", "a");
     set_retention(store, DAY_US / 2, &[1]);
-    let later = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
+    let later_cursor = read_feed(store, &[0], ChangeLogStart::Now, 9).expect("kept").position;
     put(store, 0, "b", "b");
     set_retention(store, DAY_US, &[1]);
     assert!(read_feed(store, &[0], ChangeLogStart::After(start.clone()), 9).is_some());
     set_retention(store, 3 * DAY_US / 2, &[1]);
     assert_eq!(read_feed(store, &[0], ChangeLogStart::After(start), 9), None);
-    let page = read_feed(store, &[0], ChangeLogStart::After(later.clone()), 9).expect("kept");
+    let page =
+        read_feed(store, &[0], ChangeLogStart::After(later_cursor.clone()), 9).expect("kept");
     assert_eq!(page_items(&page), [item_with_value("b", "b")]);
-    let oldest = read_feed(store, &[0], ChangeLogStart::Start, 9).expect("kept");
-    assert_eq!(page_items(&oldest), [item_with_value("b", "b")]);
+    let oldest_page = read_feed(store, &[0], ChangeLogStart::Start, 9).expect("kept");
+    assert_eq!(page_items(&oldest_page), [item_with_value("b", "b")]);
     set_retention(store, 9 * DAY_US, &[1]);
     set_retention(store, 10 * DAY_US, &[1]);
     assert_eq!(page_items(&read_feed(store, &[0], ChangeLogStart::Start, 9).expect("kept")), []);
-    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(later), 9), None);
+    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(later_cursor), 9), None);
     // Sequence numbers keep increasing after all change records have expired.
     let reply = execute(store, update(0, "c", blind_write("c", 1), vec![]));
     let Ok(StoreReply::Updated(_, Some(change))) = reply else {
         panic!("not a change: {reply:?}");
     };
-    assert!(change.log_entry.is_some_and(|logged| logged.sequence > 2));
+    assert!(change.log_entry.is_some_and(|log_entry| log_entry.sequence > 2));
 }
 
 pub fn caught_up_cursor_outlives_retention_period(store: &impl TestStore) {
     set_retention(store, 1, &[1, 2]);
     put(store, 0, "a", "a");
-    let caught_up = read_feed(store, &[0], ChangeLogStart::Start, 9).expect("kept").position;
+    let caught_up_cursor = read_feed(store, &[0], ChangeLogStart::Start, 9).expect("kept").position;
     for day in 1..5 {
         // Writes to another table must not expire this table's cursor.
         let other = ItemKey::new(TableId(2), b"other", None);
@@ -160,22 +171,22 @@ pub fn caught_up_cursor_outlives_retention_period(store: &impl TestStore) {
         execute(store, put).expect("writes");
         set_retention(store, day * DAY_US, &[1, 2]);
     }
-    let empty_page = read_feed(store, &[0], ChangeLogStart::After(caught_up.clone()), 9)
+    let empty_page = read_feed(store, &[0], ChangeLogStart::After(caught_up_cursor.clone()), 9)
         .expect("nothing is missed");
     assert_eq!((page_items(&empty_page), empty_page.done), (vec![], true));
     put(store, 0, "b", "b");
     set_retention(store, 5 * DAY_US, &[1, 2]);
-    let page =
-        read_feed(store, &[0], ChangeLogStart::After(caught_up.clone()), 9).expect("it is kept");
+    let page = read_feed(store, &[0], ChangeLogStart::After(caught_up_cursor.clone()), 9)
+        .expect("it is kept");
     assert_eq!(page_items(&page), [item_with_value("b", "b")]);
     set_retention(store, 6 * DAY_US, &[1, 2]);
     set_retention(store, 7 * DAY_US, &[1, 2]);
-    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(caught_up), 9), None);
+    assert_eq!(read_feed(store, &[0], ChangeLogStart::After(caught_up_cursor), 9), None);
 }
 
 pub fn peer_cursor_resumes_at_sync_point(store: &impl TestStore) {
-    // Write before the change feed is enabled, so that a peer's cursor cannot just replay the full
-    // log.
+    // Write before enabling the change feed, so that the change log is incomplete and the store
+    // cannot serve another replica's cursor by replaying the whole log.
     put(store, 0, "older", "x");
     set_retention(store, 3 * DAY_US, &[1]);
     put(store, 0, "a", "a");
@@ -235,10 +246,11 @@ pub fn recreated_item_is_not_reported_as_deleted(store: &impl TestStore) {
     execute(store, purge).expect("forgets");
     put(store, 0, "other", "x");
     execute(store, update(0, "a", blind_write("new", 6), vec![])).expect("writes");
-    let first = read_feed(store, &[0], ChangeLogStart::Start, 1).expect("kept");
-    assert_eq!(page_items(&first), [item_with_value("other", "x")]);
-    let second = read_feed(store, &[0], ChangeLogStart::After(first.position), 9).expect("kept");
-    assert_eq!(page_items(&second), [item_with_value("a", "new")]);
+    let first_page = read_feed(store, &[0], ChangeLogStart::Start, 1).expect("kept");
+    assert_eq!(page_items(&first_page), [item_with_value("other", "x")]);
+    let second_page =
+        read_feed(store, &[0], ChangeLogStart::After(first_page.position), 9).expect("kept");
+    assert_eq!(page_items(&second_page), [item_with_value("a", "new")]);
 }
 
 pub fn restored_change_log_never_reuses_sequence_numbers(store: &impl TestStore) {

@@ -40,14 +40,16 @@ enum TestOperation {
     BucketLeaves(u32, Vec<u32>, usize),
     ReadMany(u32, Vec<u8>, usize),
     Scan(u32, StoreScan),
-    /// Purges a row, conditional on either its current state hash or a wrong one.
+    /// Conditionally deletes a row. The first flag selects the expected state hash: the current
+    /// hash (true) or a wrong hash (false).
     PurgeRow(u32, u8, bool, bool),
     RepairRow(u32, u8, u64),
     /// Corrupts the item's row if it exists.
     CorruptRow(u32, u8),
     /// Writes with an idempotency key drawn from a small set.
     IdempotentWrite(u32, u8, u8),
-    /// Merges a peer's causal context that is full of consecutive idempotency keys.
+    /// Merges a peer's item state whose causal context holds the maximum number of idempotency
+    /// keys, numbered consecutively.
     SyncIdempotencyKeys(u32, u8, u8),
     /// Reads an item to check whether an idempotency key was already used.
     ReadForIdempotentWrite(u32, u8, u8, bool),
@@ -150,10 +152,10 @@ fn nodes(numbers: &[u8]) -> Vec<NodeId> {
     numbers.iter().map(|n| NodeId(u64::from(*n))).collect()
 }
 
-/// Builds the store request for a test operation, or returns `None` if the operation needs special
-/// handling.
+/// Builds the store request for a test operation. Returns `None` for row corruption and change feed
+/// operations, which the test runs directly.
 fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Option<StoreRequest> {
-    let state = |p: u32, k: u8| {
+    let model_row = |p: u32, k: u8| {
         let row = model.row(Partition(p), &key(&item_name(k)));
         row.unwrap_or_default()
     };
@@ -184,7 +186,7 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
         }
         TestOperation::PurgeRow(p, k, hash_matches, hints) => {
             let expected_hash =
-                if *hash_matches { state(*p, *k).set.hash() } else { StateHash([3; 16]) };
+                if *hash_matches { model_row(*p, *k).set.hash() } else { StateHash([3; 16]) };
             StoreRequest::DeleteRows {
                 partition: Partition(*p),
                 items: vec![(key(&item_name(*k)), expected_hash)],
@@ -200,13 +202,16 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
             update(*p, &item_name(*k), repair, vec![])
         }
         TestOperation::Write(p, k, with_context, targets) => {
-            let client =
-                if *with_context { state(*p, *k).set.context().clone() } else { Context::new() };
+            let client_context = if *with_context {
+                model_row(*p, *k).set.context().clone()
+            } else {
+                Context::new()
+            };
             let value = format!("value {step_number}");
             update(
                 *p,
                 &item_name(*k),
-                write_with_context(client, &value, step_number),
+                write_with_context(client_context, &value, step_number),
                 nodes(targets),
             )
         }
@@ -215,8 +220,9 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
             update(*p, &item_name(*k), sync, vec![])
         }
         TestOperation::Replace(p, k, is_current) => {
-            let expected = if *is_current { state(*p, *k).set.hash() } else { StateHash([1; 16]) };
-            let row = Row { set: peer_delta(step_number, "folded"), ..state(*p, *k) };
+            let expected =
+                if *is_current { model_row(*p, *k).set.hash() } else { StateHash([1; 16]) };
+            let row = Row { set: peer_delta(step_number, "folded"), ..model_row(*p, *k) };
             update(*p, &item_name(*k), Mutation::Replace { expected, row }, vec![])
         }
         TestOperation::Read(p, k) => {
@@ -266,7 +272,7 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
                 Partition(*p),
                 key(&item_name(*k)),
                 delete_row.map(|hash_matches| {
-                    if hash_matches { state(*p, *k).set.hash() } else { StateHash([2; 16]) }
+                    if hash_matches { model_row(*p, *k).set.hash() } else { StateHash([2; 16]) }
                 }),
             )],
         },
@@ -289,7 +295,8 @@ fn normalize_reply(reply: Result<StoreReply, StoreError>) -> Result<StoreReply, 
             }
             Ok(StoreReply::Hints(hints))
         }
-        // Change log sequence numbers are per file, so they differ between the stores.
+        // Zero the change log sequence number: sequence numbers are per database file, so the two
+        // stores assign different ones.
         Ok(StoreReply::Updated(outcome, Some(mut change))) => {
             if let Some(logged) = &mut change.log_entry {
                 logged.sequence = 0;

@@ -7,12 +7,12 @@ use kinfold_protocol::replica::{AppliedWrite, mint_operation_dot, plan_operation
 
 use super::*;
 
-/// Returns the idempotency record of the test item's write with this number.
+/// Builds the idempotency record for write `number` to the test item.
 pub fn idempotency_record(number: usize) -> IdempotencyRecord {
     IdempotencyRecord::new(&key("a"), &number.to_be_bytes(), &[b"write"])
 }
 
-/// Overwrites the test item, using the idempotency key with this number.
+/// Overwrites the test item, using an idempotency key derived from `number`.
 pub fn idempotent_write(store: &(impl Store + ?Sized), number: usize) -> MutationOutcome {
     let row = read(store, 0, "a").expect("reads").unwrap_or_default();
     idempotent_write_with_context(store, row.set.context().clone(), idempotency_record(number), 5)
@@ -64,8 +64,8 @@ pub fn idempotency_key_survives_eviction_from_context(store: &impl TestStore) {
     for number in 0..WRITES {
         assert!(matches!(idempotent_write(store, number), MutationOutcome::Written(_)));
     }
-    let before = read(store, 0, "a").expect("reads").expect("is there");
-    assert!(before.set.context().idempotency_keys().count() <= 20, "the context is bounded");
+    let original_row = read(store, 0, "a").expect("reads").expect("is there");
+    assert!(original_row.set.context().idempotency_keys().count() <= 20, "the context is bounded");
     for number in 0..WRITES {
         let outcome =
             idempotent_write_with_context(store, Context::new(), idempotency_record(number), 5);
@@ -80,46 +80,50 @@ pub fn idempotency_key_survives_eviction_from_context(store: &impl TestStore) {
             idempotency_status(store, idempotency_record(number)),
             IdempotencyStatus::AlreadyApplied
         );
-        let other = IdempotencyRecord::new(&key("a"), &number.to_be_bytes(), &[b"another"]);
+        let conflicting_record =
+            IdempotencyRecord::new(&key("a"), &number.to_be_bytes(), &[b"another"]);
         assert_eq!(
-            idempotent_write_with_context(store, Context::new(), other, 5),
+            idempotent_write_with_context(store, Context::new(), conflicting_record, 5),
             MutationOutcome::KeyReused
         );
-        assert_eq!(idempotency_status(store, other), IdempotencyStatus::KeyReused);
+        assert_eq!(idempotency_status(store, conflicting_record), IdempotencyStatus::KeyReused);
     }
-    assert_eq!(read(store, 0, "a"), Ok(Some(before)));
+    assert_eq!(read(store, 0, "a"), Ok(Some(original_row)));
 }
 
 pub fn digest_read_returns_row_only_for_evicted_keys(store: &impl TestStore) {
     (0..2 * MAX_IDEMPOTENCY_KEYS).for_each(|number| drop(idempotent_write(store, number)));
     let row = read(store, 0, "a").expect("reads").expect("is there");
-    let state = StoreReply::StateHash(Some(row.set.hash()));
-    // A hash suffices for an idempotency key that is still in the causal context, and for one that
-    // was never used.
+    let hash_reply = StoreReply::StateHash(Some(row.set.hash()));
+    // The store returns only the state hash, not the row, if the idempotency key is still in the
+    // causal context or was never used.
     assert_eq!(
         read_for_retry(store, idempotency_record(2 * MAX_IDEMPOTENCY_KEYS - 1), true),
-        state
+        hash_reply
     );
-    assert_eq!(read_for_retry(store, idempotency_record(2 * MAX_IDEMPOTENCY_KEYS), true), state);
+    assert_eq!(
+        read_for_retry(store, idempotency_record(2 * MAX_IDEMPOTENCY_KEYS), true),
+        hash_reply
+    );
     assert_eq!(
         idempotency_status(store, idempotency_record(2 * MAX_IDEMPOTENCY_KEYS)),
         IdempotencyStatus::New
     );
     assert!(matches!(read_for_retry(store, idempotency_record(0), true), StoreReply::Row(_)));
-    let absent = StoreRequest::ReadForDedup {
+    let absent_item_request = StoreRequest::ReadForDedup {
         partition: Partition(0),
         key: key("b"),
         idempotency: idempotency_record(0),
         hash_only: true,
     };
-    assert_eq!(execute(store, absent), Ok(StoreReply::StateHash(None)));
+    assert_eq!(execute(store, absent_item_request), Ok(StoreReply::StateHash(None)));
 }
 
-/// A peer applies a retry of a write that this replica overwrote long ago. Merging its state must
-/// not resurrect the value.
+/// A peer applies a retry of a write that this replica overwrote long ago. Merging the peer's state
+/// must not resurrect the overwritten value.
 pub fn sync_does_not_resurrect_write_with_evicted_key(store: &impl TestStore) {
     (0..3 * MAX_IDEMPOTENCY_KEYS).for_each(|number| drop(idempotent_write(store, number)));
-    let before = values(store, 0, "a").len();
+    let initial_sibling_count = values(store, 0, "a").len();
     let peer = MemoryStore::new(9);
     let MutationOutcome::Written(duplicate) =
         idempotent_write_with_context(&peer, Context::new(), idempotency_record(0), 6)
@@ -129,7 +133,7 @@ pub fn sync_does_not_resurrect_write_with_evicted_key(store: &impl TestStore) {
     let sync = || Mutation::Sync { set: duplicate.delta.clone(), max_actors: 20 };
     let first = update_outcome(execute(store, update(0, "a", sync(), vec![])));
     assert_eq!(first, MutationOutcome::Synced { changed: true }, "the context records the dot");
-    assert_eq!(values(store, 0, "a").len(), before);
+    assert_eq!(values(store, 0, "a").len(), initial_sibling_count);
     let duplicate = update_outcome(execute(store, update(0, "a", sync(), vec![])));
     assert_eq!(duplicate, MutationOutcome::Synced { changed: false });
 }

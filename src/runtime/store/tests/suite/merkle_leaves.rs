@@ -72,8 +72,8 @@ pub fn batched_writes_report_individual_leaf_changes(store: &impl TestStore) {
     let mut last_hashes = std::collections::BTreeMap::new();
     for reply in replies {
         let leaf = leaf_change_of(reply).expect("it changed");
-        let before = last_hashes.insert(leaf.key, leaf.after).flatten();
-        assert_eq!(leaf.before, before);
+        let before = last_hashes.insert(leaf.key, leaf.new_hash).flatten();
+        assert_eq!(leaf.old_hash, before);
     }
     for name in ["a", "b"] {
         assert_eq!(last_hashes[&key(name)], Some(state_hash_of(store, 0, name)));
@@ -88,8 +88,8 @@ pub fn corrupt_row_rejects_writes_until_repaired(store: &impl TestStore) {
     let repair = |set| Mutation::Repair { set, max_actors: 20 };
     let replace = Mutation::Replace { expected: original_hash, row: Row::default() };
     let empty_repair = repair(SiblingSet::new());
-    for rejected in [blind_write("two", 1), sync(1), replace, empty_repair] {
-        let reply = execute(store, update(0, "a", rejected, vec![target]));
+    for rejected_mutation in [blind_write("two", 1), sync(1), replace, empty_repair] {
+        let reply = execute(store, update(0, "a", rejected_mutation, vec![target]));
         assert!(matches!(reply, Err(StoreError::Corrupt(_))), "{reply:?}");
     }
     let purge = StoreRequest::DeleteRows {
@@ -103,13 +103,16 @@ pub fn corrupt_row_rejects_writes_until_repaired(store: &impl TestStore) {
     let corrupt_count = store.stats().corrupt_rows;
     assert!(corrupt_count >= 6, "{corrupt_count}");
     let reply = execute(store, update(0, "a", repair(peer_delta(3, "theirs")), vec![target]));
-    let leaf =
-        LeafChange { repaired: true, ..leaf_change("a", None, Some(state_hash_of(store, 0, "a"))) };
+    let leaf = LeafChange {
+        replaced_corrupt_row: true,
+        ..leaf_change("a", None, Some(state_hash_of(store, 0, "a")))
+    };
     let outcome = MutationOutcome::Synced { changed: true };
     assert_eq!(reply, Ok(StoreReply::Updated(outcome, Some(leaf))));
     assert_eq!(values(store, 0, "a"), ["theirs"]);
     assert_eq!(list_hints(store, target, 9).len(), 1);
-    // The corrupt row's dot counter was lost, so the next write starts a new epoch at counter 1.
+    // The corrupt row's dot counter was lost, so the next write uses a new actor id (a new epoch)
+    // and restarts at counter 1.
     assert!(
         matches!(put(store, 0, "a", "two"), MutationOutcome::Written(written) if written.dot.counter == 1)
     );
@@ -128,27 +131,28 @@ pub fn purge_requires_matching_state_hash(store: &impl TestStore) {
         let request =
             StoreRequest::DeleteRows { partition: Partition(0), items: items.collect(), hints };
         match execute(store, request) {
-            Ok(StoreReply::RowsDeleted(removed)) => removed,
+            Ok(StoreReply::RowsDeleted(leaf_changes)) => leaf_changes,
             other => panic!("unexpected reply: {other:?}"),
         }
     };
-    // Purge a matching hash, a mismatched hash, a nonexistent item and a duplicate.
-    let removed = purge(&[("a", a), ("b", a), ("x", a), ("a", a)], false);
-    assert_eq!(removed, [leaf_change("a", Some(a), None)]);
+    // Try to delete four rows: one with a matching hash, one with a wrong hash, a nonexistent one,
+    // and the first one again.
+    let leaf_changes = purge(&[("a", a), ("b", a), ("x", a), ("a", a)], false);
+    assert_eq!(leaf_changes, [leaf_change("a", Some(a), None)]);
     assert_eq!(read(store, 0, "a"), Ok(None));
     assert_eq!(values(store, 0, "b"), ["b"]);
     assert_eq!(values(store, 1, "a"), ["elsewhere"]);
     assert_eq!(list_hints(store, target, 9).len(), 5, "hints are kept");
     // With `hints` set, the purge also drops the hints of deleted and nonexistent rows, but not of
     // surviving rows.
-    let removed = purge(&[("b", b), ("a", a), ("c", a)], true);
-    assert_eq!(removed, [leaf_change("b", Some(b), None)]);
-    let remaining: Vec<(Partition, ItemKey)> =
+    let leaf_changes = purge(&[("b", b), ("a", a), ("c", a)], true);
+    assert_eq!(leaf_changes, [leaf_change("b", Some(b), None)]);
+    let remaining_hints: Vec<(Partition, ItemKey)> =
         list_hints(store, target, 9).into_iter().map(|hint| (hint.partition, hint.key)).collect();
     let expected = [(0, "c"), (0, "d"), (1, "a")].map(|(p, name)| (Partition(p), key(name)));
     // The store lists hints file by file, so their order is not compared.
     assert_eq!(
-        remaining.into_iter().collect::<BTreeSet<_>>(),
+        remaining_hints.into_iter().collect::<BTreeSet<_>>(),
         expected.into_iter().collect::<BTreeSet<_>>()
     );
     assert!(matches!(put(store, 0, "a", "again"), MutationOutcome::Written(_)));
@@ -212,21 +216,21 @@ pub fn merkle_leaves_are_scanned_in_batches(store: &impl TestStore) {
 }
 
 pub fn merkle_leaves_are_filtered_by_bucket(store: &impl TestStore) {
-    let width = 16;
+    let bucket_count = 16;
     let mut expected = Vec::new();
     for number in 0..60 {
         let name = format!("item {number:02}");
         put(store, 0, &name, "x");
-        if [2, 11].contains(&merkle::bucket_of(&key(&name), width)) {
+        if [2, 11].contains(&merkle::bucket_of(&key(&name), bucket_count)) {
             expected.push((key(&name), state_hash_of(store, 0, &name)));
         }
     }
     assert!(expected.len() > 3, "keys are spread");
-    let find = |buckets: &[u32], limit| {
+    let read_bucket_leaves = |buckets: &[u32], limit| {
         let request = StoreRequest::ReadBucketLeaves {
             partition: Partition(0),
             buckets: buckets.to_vec(),
-            width,
+            width: bucket_count,
             limit,
         };
         let Ok(StoreReply::Leaves { leaves, done }) = execute(store, request) else {
@@ -236,11 +240,11 @@ pub fn merkle_leaves_are_filtered_by_bucket(store: &impl TestStore) {
         let leaves = leaves.map(|leaf| (leaf.key, leaf.hash.expect("the row is intact")));
         (leaves.collect::<Vec<_>>(), done)
     };
-    assert_eq!(find(&[11, 2], 60), (expected.clone(), true));
-    assert_eq!(find(&[11, 2, 2], expected.len()), (expected.clone(), true));
-    assert_eq!(find(&[2, 11], 2), (expected[..2].to_vec(), false));
-    assert_eq!(find(&[], 60), (vec![], true));
-    assert_eq!(find(&[16, u32::MAX], 60), (vec![], true), "buckets out of range");
+    assert_eq!(read_bucket_leaves(&[11, 2], 60), (expected.clone(), true));
+    assert_eq!(read_bucket_leaves(&[11, 2, 2], expected.len()), (expected.clone(), true));
+    assert_eq!(read_bucket_leaves(&[2, 11], 2), (expected[..2].to_vec(), false));
+    assert_eq!(read_bucket_leaves(&[], 60), (vec![], true));
+    assert_eq!(read_bucket_leaves(&[16, u32::MAX], 60), (vec![], true), "buckets out of range");
     let zero_width_request = StoreRequest::ReadBucketLeaves {
         partition: Partition(0),
         buckets: vec![0],
@@ -251,7 +255,7 @@ pub fn merkle_leaves_are_filtered_by_bucket(store: &impl TestStore) {
     let empty_reply = Ok(StoreReply::Leaves { leaves, done });
     assert_eq!(execute(store, zero_width_request), empty_reply);
     store.corrupt_row(Partition(0), &expected[0].0);
-    assert_eq!(find(&[2, 11], 60), (expected[1..].to_vec(), true));
+    assert_eq!(read_bucket_leaves(&[2, 11], 60), (expected[1..].to_vec(), true));
 }
 
 fn reply_keys(reply: Result<StoreReply, StoreError>) -> (Vec<ItemKey>, bool) {
@@ -307,11 +311,11 @@ pub fn bulk_reads_respect_row_and_byte_limits(store: &impl TestStore) {
     assert_eq!(scan(store, Some("a"), 9, 1), (keys(&["b"]), false));
     assert_eq!(scan(store, Some("bb"), 9, 999), (keys(&["c", "d"]), true));
     assert_eq!(scan(store, Some("d"), 9, 999), (vec![], true));
-    let requested = ["d", "x", "a", "c"];
-    assert_eq!(read_many(store, &requested, 999), (keys(&["d", "a", "c"]), true));
-    assert_eq!(read_many(store, &requested, 20), (keys(&["d", "a", "c"]), true));
-    assert_eq!(read_many(store, &requested, 19), (keys(&["d", "a"]), false));
-    assert_eq!(read_many(store, &requested, 0), (keys(&["d"]), false));
+    let requested_names = ["d", "x", "a", "c"];
+    assert_eq!(read_many(store, &requested_names, 999), (keys(&["d", "a", "c"]), true));
+    assert_eq!(read_many(store, &requested_names, 20), (keys(&["d", "a", "c"]), true));
+    assert_eq!(read_many(store, &requested_names, 19), (keys(&["d", "a"]), false));
+    assert_eq!(read_many(store, &requested_names, 0), (keys(&["d"]), false));
     assert_eq!(read_many(store, &[], 0), (vec![], true));
 }
 

@@ -25,7 +25,7 @@ struct TreeTracker {
 /// A Merkle tree that is being rebuilt from a scan of the rows.
 struct TreeRebuild {
     tree: MerkleTree,
-    /// The last key that the rebuild has covered.
+    /// The last item key that the Merkle tree rebuild has scanned.
     cursor: Option<ItemKey>,
     limit: usize,
 }
@@ -42,19 +42,19 @@ impl TreeTracker {
     }
 
     fn on_change(&mut self, change: &LeafChange) {
-        let LeafChange { key, before, after, .. } = change;
-        let previous_hash = match after {
+        let LeafChange { key, old_hash, new_hash, .. } = change;
+        let previous_hash = match new_hash {
             Some(after) => self.state_hashes.insert(key.clone(), *after),
             None => self.state_hashes.remove(key),
         };
-        if previous_hash != *before || before == after {
+        if previous_hash != *old_hash || old_hash == new_hash {
             self.failures.push(format!("{change:?} follows on {previous_hash:?}"));
         }
-        self.tree.update(key, *before, *after);
+        self.tree.update(key, *old_hash, *new_hash);
         if let Some(rebuild) = &mut self.rebuild
             && rebuild.cursor.as_ref() >= Some(key)
         {
-            rebuild.tree.update(key, *before, *after);
+            rebuild.tree.update(key, *old_hash, *new_hash);
         }
     }
 
@@ -107,8 +107,8 @@ impl<S: TestStore> TestHarness<S> {
 
     fn submit(&self, partition: Partition, request: StoreRequest) {
         let harness = self.clone();
-        let done = move |reply| harness.on_reply(partition, reply);
-        self.store.submit(request, Box::new(done));
+        let on_reply = move |reply| harness.on_reply(partition, reply);
+        self.store.submit(request, Box::new(on_reply));
     }
 
     fn on_reply(&self, partition: Partition, reply: Result<StoreReply, StoreError>) {
@@ -167,8 +167,8 @@ impl<S: TestStore> TestHarness<S> {
         let partition = Partition(*p);
         let name = |number: &u8| format!("item {number}");
         match step {
-            TestOperation::Write(p, k, hinted) => {
-                let hints = if *hinted { vec![NodeId(2)] } else { vec![] };
+            TestOperation::Write(p, k, with_hint) => {
+                let hints = if *with_hint { vec![NodeId(2)] } else { vec![] };
                 let write = update(*p, &name(k), blind_write("x", step_number), hints);
                 self.submit(partition, write);
             }
@@ -177,7 +177,8 @@ impl<S: TestStore> TestHarness<S> {
                 self.submit(partition, update(*p, &name(k), sync, vec![]));
             }
             TestOperation::PurgeRows(_, names) => {
-                // The tracked hashes may be stale. An item that has changed since is not purged.
+                // Delete rows conditional on their tracked state hashes. If a hash is stale because
+                // the item has changed, the store keeps the row.
                 let tracker = self.tracker(partition);
                 let keys = names.iter().map(|number| key(&name(number)));
                 let items = keys

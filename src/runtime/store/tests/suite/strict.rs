@@ -119,7 +119,7 @@ pub fn read_value(store: &(impl Store + ?Sized), group: u32, item: &str) -> Opti
     item.map(|item| item.value)
 }
 
-fn has_response(store: &(impl Store + ?Sized), group: u32, number: u64) -> bool {
+fn has_dedup_record(store: &(impl Store + ?Sized), group: u32, number: u64) -> bool {
     let (_, response) = read_item(store, group, "none", Some(request_id(number))).expect("reads");
     response.is_some_and(|response| {
         assert_eq!((response.request_id, response.digest), (request_id(number), number));
@@ -148,14 +148,14 @@ fn read_log_indexes(
 }
 
 pub fn bootstrap_creates_raft_groups(store: &impl TestStore) {
-    let empty = store.load_strict_state().expect("reads");
-    assert_eq!((empty.bootstrap_record, empty.groups), (None, vec![]));
+    let initial_state = store.load_strict_state().expect("reads");
+    assert_eq!((initial_state.bootstrap_record, initial_state.groups), (None, vec![]));
     let rejection = execute_strict(store, StrictStoreRequest::Commit(commit(0, &[], &[])));
     assert!(matches!(rejection, Err(StoreError::Io(_))), "{rejection:?}");
     assert!(read_item(store, 0, "a", None).is_err(), "never absent");
     bootstrap_groups(store, 0..3);
     let stored_node = store.load_strict_state().expect("reads");
-    assert_eq!(stored_node.store_id, empty.store_id);
+    assert_eq!(stored_node.store_id, initial_state.store_id);
     assert_eq!(stored_node.bootstrap_record, Some(Bytes::from_static(b"founded")));
     let group = StoredGroup {
         group: Partition(2),
@@ -176,19 +176,20 @@ pub fn bootstrap_creates_raft_groups(store: &impl TestStore) {
     // Bootstrapping again leaves existing Raft groups unchanged.
     let noop = [entry(1, Command::Noop)];
     assert_committed(store, commit(2, &noop, &noop));
-    let repeated = StrictStoreRequest::SaveBootstrap {
+    let second_bootstrap = StrictStoreRequest::SaveBootstrap {
         bootstrap_record: Bytes::from_static(b"again"),
         groups: vec![(Partition(2), members(&[2])), (Partition(3), members(&[2]))],
         version_offset: 9,
     };
-    assert_eq!(execute_strict(store, repeated), Ok(StrictStoreReply::Done));
+    assert_eq!(execute_strict(store, second_bootstrap), Ok(StrictStoreReply::Done));
     let stored_node = store.load_strict_state().expect("reads");
     assert_eq!(stored_node.bootstrap_record, Some(Bytes::from_static(b"again")));
     let offsets: Vec<u64> = stored_node.groups.iter().map(|group| group.version_offset).collect();
     assert_eq!(offsets, [VERSION_OFFSET, VERSION_OFFSET, VERSION_OFFSET, 9]);
     assert_eq!(stored_group(store, 2).applied, (1, 1));
     assert_eq!(stored_group(store, 2).members, members(&[1]));
-    // The asynchronous request returns the same stored state as the blocking call used at startup.
+    // `LoadNode` returns the same stored Raft state as the blocking `load_strict_state` call used
+    // at startup.
     let stored_node = store.load_strict_state().expect("reads");
     let response = execute_strict(store, StrictStoreRequest::LoadNode);
     assert_eq!(response, Ok(StrictStoreReply::StoredNode(Box::new(stored_node))));
@@ -231,12 +232,12 @@ pub fn strict_items_are_listed_by_expiry_time(store: &impl TestStore) {
     assert_eq!(sorted(expirations(0, 9)), expected);
     assert_eq!(sorted(expirations(4, 9)), expected[2..]);
     assert_eq!(sorted(expirations(3, 2)), expected[2..4]);
-    let later = [
+    let later_entries = [
         put_entry(7, "b", "does not end any more"),
         put_entry(8, "renewed", "ends later"),
         write_entry(9, "a", Change::Delete),
     ];
-    assert_committed(store, commit(0, &later, &later));
+    assert_committed(store, commit(0, &later_entries, &later_entries));
     let expected = [(2, 1, key("renewed")), (4, 1, key("b")), (8, 0, key("renewed"))];
     assert_eq!(sorted(expirations(0, 9)), expected);
 }
@@ -273,9 +274,9 @@ pub fn log_entries_are_applied_exactly_once(store: &impl TestStore) {
     assert_eq!(read_value(store, 0, "b"), None);
     assert_committed(store, commit(0, &[], &log[..3]));
     assert_eq!(read_value(store, 0, "a"), Some("three".into()));
-    assert!((2..=6).all(|number| has_response(store, 0, number)));
-    assert!(!has_response(store, 0, 1));
-    assert!(!has_response(store, 1, 2), "groups are isolated");
+    assert!((2..=6).all(|number| has_dedup_record(store, 0, number)));
+    assert!(!has_dedup_record(store, 0, 1));
+    assert!(!has_dedup_record(store, 1, 2), "groups are isolated");
     let group_state = stored_group(store, 0);
     assert_eq!((group_state.applied, group_state.unapplied_entries.len()), ((7, 1), 0));
     assert_eq!(group_state.members, members(&[1, 2]));
@@ -284,40 +285,46 @@ pub fn log_entries_are_applied_exactly_once(store: &impl TestStore) {
 pub fn append_truncates_conflicting_log_suffix(store: &impl TestStore) {
     bootstrap_groups(store, 0..1);
     let log: Vec<_> = (1..=5).map(|index| put_entry(index, "a", "old")).collect();
-    let vote = HardState { term: 3, voted_for: members(&[2]).voters.pop() };
+    let hard_state = HardState { term: 3, voted_for: members(&[2]).voters.pop() };
     assert_committed(store, commit(0, &log, &log[..2]));
-    let newer: Vec<_> = (4..=6).map(|index| put_entry(index, "a", "new")).collect();
-    assert_committed(store, Commit { hard_state: Some(vote), ..commit(0, &newer[..1], &[]) });
-    assert_eq!(stored_group(store, 0).hard_state, vote);
+    let replacement_entries: Vec<_> = (4..=6).map(|index| put_entry(index, "a", "new")).collect();
+    assert_committed(
+        store,
+        Commit { hard_state: Some(hard_state), ..commit(0, &replacement_entries[..1], &[]) },
+    );
+    assert_eq!(stored_group(store, 0).hard_state, hard_state);
     assert_eq!(read_log_indexes(store, 0, 1, usize::MAX), [1, 2, 3, 4]);
-    assert_committed(store, commit(0, &newer[1..], &[]));
+    assert_committed(store, commit(0, &replacement_entries[1..], &[]));
     let tail: Vec<Entry> =
-        [&log[2], &newer[0], &newer[1], &newer[2]].map(|entry| Entry::clone(entry)).into();
+        [&log[2], &replacement_entries[0], &replacement_entries[1], &replacement_entries[2]]
+            .map(|entry| Entry::clone(entry))
+            .into();
     assert_eq!(stored_group(store, 0).unapplied_entries, tail);
     // Each of these commits is invalid and must be rejected without side effects.
     assert_rejected(store, commit(0, &[put_entry(8, "a", "x")], &[]));
     assert_rejected(store, commit(0, &[put_entry(2, "a", "x")], &[]));
     assert_rejected(store, commit(0, &[put_entry(7, "a", "x"), put_entry(9, "a", "x")], &[]));
-    assert_rejected(store, commit(0, &[], &[newer[0].clone()]));
-    assert_rejected(store, commit(0, &[], &[log[2].clone(), newer[1].clone()]));
+    assert_rejected(store, commit(0, &[], &[replacement_entries[0].clone()]));
+    assert_rejected(store, commit(0, &[], &[log[2].clone(), replacement_entries[1].clone()]));
     assert_rejected(store, commit(7, &[], &[]));
-    let next_entries = [log[2].clone(), newer[0].clone(), newer[1].clone()];
+    let next_entries =
+        [log[2].clone(), replacement_entries[0].clone(), replacement_entries[1].clone()];
     assert_committed(store, commit(0, &[], &next_entries));
     assert_eq!(stored_group(store, 0).applied.0, 5);
 }
 
 pub fn pipelined_commit_requires_its_predecessor(store: &impl TestStore) {
     bootstrap_groups(store, 0..1);
-    let numbered = |sequence, depends_on_previous| Commit {
+    let pipelined_commit = |sequence, depends_on_previous| Commit {
         sequence,
         depends_on_previous,
         ..commit(0, &[put_entry(1, "a", "one")], &[])
     };
-    for (number, follows) in [(5, false), (0, false), (6, true)] {
-        assert_committed(store, numbered(number, follows));
+    for (number, depends_on_previous) in [(5, false), (0, false), (6, true)] {
+        assert_committed(store, pipelined_commit(number, depends_on_previous));
     }
-    assert_rejected(store, numbered(8, true));
-    assert_committed(store, numbered(7, true));
+    assert_rejected(store, pipelined_commit(8, true));
+    assert_committed(store, pipelined_commit(7, true));
 }
 
 pub fn raft_log_is_read_in_batches_and_compacted(store: &impl TestStore) {
@@ -367,18 +374,19 @@ pub fn dedup_responses_expire_at_group_cutoff(store: &impl TestStore) {
     expire_responses(301, 200);
     expire_responses(302, 100);
     assert_eq!(stored_group(store, 0).dedup_horizon_us, 200, "the cutoff is monotonic");
-    let retained = |group| (1..=300).filter(move |number| has_response(store, group, *number));
-    assert!(retained(0).eq(200..=300));
-    assert!(retained(1).eq(1..=300));
+    let retained_requests =
+        |group| (1..=300).filter(move |number| has_dedup_record(store, group, *number));
+    assert!(retained_requests(0).eq(200..=300));
+    assert!(retained_requests(1).eq(1..=300));
     // If a request id is stored twice, the latest response wins.
-    let mut repeated = Entry::clone(&write_entry(303, "a", Change::Delete));
-    let Command::Write(write) = &mut repeated.command else {
+    let mut duplicate_entry = Entry::clone(&write_entry(303, "a", Change::Delete));
+    let Command::Write(write) = &mut duplicate_entry.command else {
         unreachable!("it is a write");
     };
     let write = Arc::make_mut(write);
     (write.dedup_record.request_id, write.dedup_record.digest) = (request_id(250), 9);
-    let repeated = [Arc::new(repeated)];
-    assert_committed(store, commit(0, &repeated, &repeated));
+    let duplicate_entry = [Arc::new(duplicate_entry)];
+    assert_committed(store, commit(0, &duplicate_entry, &duplicate_entry));
     let (_, response) = read_item(store, 0, "a", Some(request_id(250))).expect("reads");
     assert_eq!(response.map(|response| response.digest), Some(9));
 }

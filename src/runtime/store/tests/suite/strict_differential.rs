@@ -21,8 +21,8 @@ enum TestOperation {
         truncate_count: u64,
         /// The kind of command in each appended log entry; see `build_entry`.
         append: Vec<u8>,
-        /// Number of new entries to apply, and the distance back to an already applied entry that
-        /// is repeated.
+        /// The number of new log entries to apply, and the offset (back from the applied index) of
+        /// an old entry to apply a second time.
         apply: (u64, u64),
         compact_before: Index,
     },
@@ -70,34 +70,37 @@ fn build_entry(index: Index, kind: u8) -> Arc<Entry> {
     }
 }
 
-/// Builds a commit that is usually, but not always, valid for the model's state. Returns `None` for
-/// a reopen step.
+/// Builds a Raft storage commit that is usually, but not always, valid for the `stored` state.
+/// Returns `None` for `TestOperation::Reopen`.
 fn build_commit(step: &TestOperation, stored: &StoredNode) -> Option<Commit> {
     let TestOperation::Commit { group, vote, truncate_count, append, apply, compact_before } = step
     else {
         return None;
     };
     let stored_group = &stored.groups[*group as usize];
-    let applied = stored_group.applied.0;
-    let last = applied + stored_group.unapplied_entries.len() as Index;
-    let first = (last + 1).saturating_sub(*truncate_count).max(1);
-    let append: Vec<_> =
-        append.iter().zip(first..).map(|(kind, index)| build_entry(index, *kind)).collect();
+    let applied_index = stored_group.applied.0;
+    let last_index = applied_index + stored_group.unapplied_entries.len() as Index;
+    let first_new_index = (last_index + 1).saturating_sub(*truncate_count).max(1);
+    let append: Vec<_> = append
+        .iter()
+        .zip(first_new_index..)
+        .map(|(kind, index)| build_entry(index, *kind))
+        .collect();
     let stored = stored_group
         .unapplied_entries
         .iter()
-        .filter(|entry| append.is_empty() || entry.index < first);
+        .filter(|entry| append.is_empty() || entry.index < first_new_index);
     let mut to_apply: Vec<Arc<Entry>> = stored.cloned().map(Arc::new).collect();
-    to_apply.extend(append.iter().filter(|entry| entry.index > applied).cloned());
+    to_apply.extend(append.iter().filter(|entry| entry.index > applied_index).cloned());
     to_apply.truncate(apply.0 as usize);
     // Repeat a log entry that was already applied.
-    let duplicate = (applied > apply.1).then(|| build_entry(applied - apply.1, 1));
+    let duplicate = (applied_index > apply.1).then(|| build_entry(applied_index - apply.1, 1));
     Some(Commit {
         group: Partition(*group),
         sequence: 0,
         depends_on_previous: false,
         snapshot_update: None,
-        hard_state: vote.then_some(HardState { term: last, voted_for: None }),
+        hard_state: vote.then_some(HardState { term: last_index, voted_for: None }),
         append,
         apply: duplicate.into_iter().chain(to_apply).collect(),
         can_defer_sync: false,
@@ -156,7 +159,7 @@ fn assert_stores_agree(steps: &[TestOperation]) {
 }
 
 crate::tests::suite::tiered_proptest! {
-    // Few cases, because each one fsyncs dozens of commits.
+    // Run few test cases, because each case fsyncs dozens of commits.
     quick: 3, full: 24,
     fn stores_agree_on_raft_group_state(steps in steps()) {
         assert_stores_agree(&steps);

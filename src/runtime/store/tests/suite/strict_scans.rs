@@ -25,7 +25,7 @@ pub fn strict_scan_returns_items_in_key_order(store: &impl TestStore) {
         projection,
         background: false,
     };
-    let list = |group, scan_request: RangeScan| {
+    let run_scan = |group, scan_request: RangeScan| {
         let request = StrictStoreRequest::Scan { group: Partition(group), scan: scan_request };
         match execute_strict(store, request) {
             Ok(StrictStoreReply::ScanPage(page)) => page,
@@ -35,13 +35,13 @@ pub fn strict_scan_returns_items_in_key_order(store: &impl TestStore) {
     let keys = |page: &RangeScanPage| -> Vec<ItemKey> {
         page.items.iter().map(|(key, _)| key.clone()).collect()
     };
-    assert!(list(1, scan_request(9, false, ScanProjection::Values)).items.is_empty());
-    let all = list(0, scan_request(9, false, ScanProjection::ValuesAndState));
-    assert_eq!((keys(&all), &all.resume_after), (names.map(key).into(), &None));
-    let (_, full_item) = &all.items[3];
+    assert!(run_scan(1, scan_request(9, false, ScanProjection::Values)).items.is_empty());
+    let full_page = run_scan(0, scan_request(9, false, ScanProjection::ValuesAndState));
+    assert_eq!((keys(&full_page), &full_page.resume_after), (names.map(key).into(), &None));
+    let (_, full_item) = &full_page.items[3];
     assert_eq!(full_item.value, "value of d");
     assert_eq!((full_item.state.is_some(), full_item.expires_at_us), (true, Some(4)));
-    let last_two = list(0, scan_request(2, true, ScanProjection::Metadata));
+    let last_two = run_scan(0, scan_request(2, true, ScanProjection::Metadata));
     assert_eq!(
         (keys(&last_two), &last_two.resume_after),
         (vec![key("e"), key("d")], &Some(key("d")))
@@ -51,11 +51,11 @@ pub fn strict_scan_returns_items_in_key_order(store: &impl TestStore) {
         range: scan_request(9, true, ScanProjection::Metadata).range.advance_past(&key("d"), true),
         ..scan_request(3, true, ScanProjection::Values)
     };
-    let rest = list(0, rest);
+    let rest = run_scan(0, rest);
     assert_eq!((keys(&rest), &rest.resume_after), (vec![key("c"), key("b"), key("a")], &None));
     assert!(rest.items.iter().all(|(_, item)| item.state.is_none()));
     let tiny_request = RangeScan { max_bytes: 1, ..scan_request(9, false, ScanProjection::Values) };
-    assert_eq!(keys(&list(0, tiny_request)), [key("a")], "one at least");
+    assert_eq!(keys(&run_scan(0, tiny_request)), [key("a")], "one at least");
     store.corrupt_strict_row(Partition(0), &key("c"));
     let corrupt_scan = StrictStoreRequest::Scan {
         group: Partition(0),
@@ -108,11 +108,11 @@ pub fn strict_change_feed_survives_snapshot_transfer(store: &impl TestStore) {
     assert_committed(store, commit(0, &[], &log[4..]));
     transfer_snapshot(store, 0, 1);
     for group in [0, 1] {
-        let all = changes(group, None, 9).expect("changes are retained");
+        let full_page = changes(group, None, 9).expect("changes are retained");
         let expected = [(key("a"), 5, true), (key("b"), 6, false), (key("c"), 8, false)];
-        assert_eq!(summarize(&all), expected);
-        assert_eq!((all.cursor, all.is_caught_up), (Version(9 + VERSION_OFFSET), true));
-        assert_eq!(all.changes[2].new_state, ItemAfterChange::Expired);
+        assert_eq!(summarize(&full_page), expected);
+        assert_eq!((full_page.cursor, full_page.is_caught_up), (Version(9 + VERSION_OFFSET), true));
+        assert_eq!(full_page.changes[2].new_state, ItemAfterChange::Expired);
         let first = changes(group, Some(2), 1).expect("changes are retained");
         assert_eq!((summarize(&first), first.is_caught_up), (expected[..1].to_vec(), false));
         let rest =
@@ -124,16 +124,16 @@ pub fn strict_change_feed_survives_snapshot_transfer(store: &impl TestStore) {
 
 /// Builds a log entry that deletes these items as part of dropping their table.
 pub fn drop_table_entry(index: u64, items: &[&str], is_last_batch: bool) -> Arc<Entry> {
-    let dropped = TableDrop {
+    let table_drop = TableDrop {
         table: key("any").table(),
         dropped_at_us: 5_000 + index,
         keys: items.iter().map(|item| key(item)).collect(),
         is_last_batch,
     };
-    entry(index, Command::DropTable(Arc::new(dropped)))
+    entry(index, Command::DropTable(Arc::new(table_drop)))
 }
 
-/// Runs garbage collection steps until the pass is complete.
+/// Repeats `CollectGarbage` requests until the store reports no more garbage.
 pub fn collect_all_garbage(store: &(impl Store + ?Sized)) {
     while execute_strict(store, StrictStoreRequest::CollectGarbage).expect("collect garbage")
         == StrictStoreReply::MoreGarbage

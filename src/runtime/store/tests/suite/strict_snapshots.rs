@@ -71,8 +71,8 @@ pub fn snapshot_is_transferred_in_pages(store: &impl TestStore) {
         .collect();
     assert_committed(store, commit(0, &log, &log[..29]));
     // Give the receiving group stale items, and a log that ends before the snapshot.
-    let old = [put_entry(1, "item 3", "old"), put_entry(2, "old", "old")];
-    assert_committed(store, commit(1, &old, &old[..1]));
+    let stale_entries = [put_entry(1, "item 3", "old"), put_entry(2, "old", "old")];
+    assert_committed(store, commit(1, &stale_entries, &stale_entries[..1]));
     store.corrupt_strict_row(Partition(1), &key("item 3"));
     for to in [1, 2] {
         assert!(transfer_snapshot(store, 0, to) > 4);
@@ -90,33 +90,33 @@ pub fn snapshot_is_transferred_in_pages(store: &impl TestStore) {
         assert_committed(store, commit(to, &log[29..], &log[29..]));
     }
     // A removed member keeps its Raft hard state and its log position.
-    let vote = HardState { term: 3, voted_for: None };
+    let hard_state = HardState { term: 3, voted_for: None };
     let reset = SnapshotUpdate {
         state: Some((GroupState { applied: (40, 9), ..GroupState::default() }, false)),
         missing: Some(MissingState::Everything),
         ..SnapshotUpdate::default()
     };
-    let leave = Commit {
-        hard_state: Some(vote),
+    let removal_commit = Commit {
+        hard_state: Some(hard_state),
         snapshot_update: Some(Box::new(reset)),
         ..commit(1, &[], &[])
     };
-    assert_committed(store, leave);
+    assert_committed(store, removal_commit);
     let removed_member = stored_group(store, 1);
     assert_eq!(
         (removed_member.hard_state, removed_member.applied, removed_member.first_index),
-        (vote, (40, 9), 41)
+        (hard_state, (40, 9), 41)
     );
-    // A witness has no items, but still appends and applies log entries.
+    // A witness (a Raft member without item data) still appends and applies log entries.
     let next = [put_entry(41, "a", "one")];
     assert_committed(store, commit(1, &next, &next));
     assert_eq!(read_value(store, 1, "a"), None);
-    let state = StrictStoreRequest::ReadSnapshotPage {
+    let state_request = StrictStoreRequest::ReadSnapshotPage {
         group: Partition(1),
         from: SnapshotCursor::StateOnly,
         max_bytes: 1_000,
     };
-    match execute_strict(store, state) {
+    match execute_strict(store, state_request) {
         Ok(StrictStoreReply::SnapshotPage(page)) => {
             assert_eq!((page.state.applied.0, page.items, page.next), (41, vec![], None));
         }

@@ -50,23 +50,23 @@ fn peers_with_common_secret_can_connect() {
                 "{config_a:?} and {config_b:?}: {inputs:?}"
             );
         }
-        let counted = net.authenticators["a"].unauthenticated_count() > 0;
-        assert_eq!(counted, expect_auth_failure, "{config_a:?} and {config_b:?}");
+        let saw_auth_failure = net.authenticators["a"].unauthenticated_count() > 0;
+        assert_eq!(saw_auth_failure, expect_auth_failure, "{config_a:?} and {config_b:?}");
     }
 }
 
 #[test]
 fn peer_with_revoked_secret_is_disconnected() {
     let mut net = SocketCluster::default();
-    let shared = SharedSecrets::new(Secrets::from_bytes([1; 32]));
-    let a = PeerAuthenticator::new(AuthMode::Enforce, Some(shared.clone()));
+    let shared_secrets = SharedSecrets::new(Secrets::from_bytes([1; 32]));
+    let a = PeerAuthenticator::new(AuthMode::Enforce, Some(shared_secrets.clone()));
     net.authenticators.insert("a".into(), a);
     net.authenticators.insert("b".into(), authenticator(AuthMode::Enforce, &[1]));
     net.start("a");
     net.start("b");
     net.send("b", "a", probe(1));
     net.wait_for_inputs("a", &|inputs| !inputs.is_empty());
-    assert!(shared.replace(Secrets::from_bytes([2; 32])));
+    assert!(shared_secrets.replace(Secrets::from_bytes([2; 32])));
     net.send("b", "a", probe(2));
     net.wait_for_inputs("b", &|inputs| {
         let is_failure =
@@ -95,13 +95,13 @@ fn auth_proof_cannot_be_reflected_or_replayed() {
         found.next().expect(name).to_owned()
     };
     // Reflecting the node's own proof back to it fails.
-    let reflected = header_value("kinfold-proof");
+    let server_proof = header_value("kinfold-proof");
     let request_with_proof = |proof: &str| {
         let proof = format!("\r\nKinfold-Proof: {proof}\r\n\r\n");
         initial_request.replace("\r\n\r\n", &proof)
     };
-    let reflection = request_with_proof(&reflected);
-    stream.write_all(reflection.as_bytes()).expect("write succeeds");
+    let reflected_request = request_with_proof(&server_proof);
+    stream.write_all(reflected_request.as_bytes()).expect("write succeeds");
     let response = read_response(&mut stream);
     assert!(response.contains("other_secret"), "{response}");
     // Replaying a valid proof on a connection that was not challenged fails.

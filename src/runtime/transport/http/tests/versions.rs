@@ -45,8 +45,9 @@ fn unknown_message_gets_not_understood_and_keeps_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     let versions = format!("{FIRST_VERSION},{NEWEST}");
-    let offer = raw_handshake_request("raw", "none", &versions).replace("127.0.0.1:1", &address);
-    let mut stream = connect_raw(&net, "b", &offer);
+    let handshake_request =
+        raw_handshake_request("raw", "none", &versions).replace("127.0.0.1:1", &address);
+    let mut stream = connect_raw(&net, "b", &handshake_request);
     read_response(&mut stream);
     // An unknown message: variant 99, message id 7, then an opaque payload.
     let payload = [99, 7, 1, 2, 3];

@@ -20,7 +20,7 @@ use crate::tables::module_info;
 const TABLE_RECONCILERS: [(&str, Option<&str>); 3] =
     [("raw", None), ("union", Some("lines")), ("last", Some("lww"))];
 const MAX_NOTIFICATION_DELAY_MS: u64 = 60_000;
-/// The TTLs to combine. `None` means no expiry.
+/// TTLs that the test assigns to two siblings, in every combination. `None` means no expiry.
 const TTLS_MS: [Option<u64>; 3] = [None, Some(5_000), Some(15_000)];
 
 fn define_tables(catalog: &mut Catalog) {
@@ -89,12 +89,12 @@ fn item_exists(sim: &mut Simulation, (table, key): (&str, &str)) -> bool {
 struct FeedReader {
     table: &'static str,
     cursor: Option<ChangeFeedCursor>,
-    observed: BTreeMap<ItemKey, (bool, u64)>,
+    reported_items: BTreeMap<ItemKey, (bool, u64)>,
 }
 
 impl FeedReader {
     fn new(sim: &mut Simulation, table: &'static str) -> Self {
-        let mut reader = FeedReader { table, cursor: None, observed: BTreeMap::new() };
+        let mut reader = FeedReader { table, cursor: None, reported_items: BTreeMap::new() };
         reader.poll(sim);
         reader
     }
@@ -107,13 +107,13 @@ impl FeedReader {
             wait_ms: 0,
         };
         let id = sim.request_changes(2, query);
-        assert!(sim.run_until(10_000, |sim| sim.changes.contains_key(&id)));
-        let changes = sim.changes.remove(&id).expect("response arrived");
+        assert!(sim.run_until(10_000, |sim| sim.change_feed_responses.contains_key(&id)));
+        let changes = sim.change_feed_responses.remove(&id).expect("response arrived");
         let changes = changes.expect("changes are retained");
         for item in changes.items {
             let is_absent = matches!(item.response, Response::Absent { .. });
             assert_eq!(item.expired, is_absent, "items disappear only by expiry");
-            self.observed.insert(item.key, (!is_absent, sim.now_ms));
+            self.reported_items.insert(item.key, (!is_absent, sim.now_ms));
         }
         self.cursor = Some(changes.cursor);
     }
@@ -127,12 +127,12 @@ pub(crate) fn unreported_expirations() -> Vec<String> {
     let mut readers = TABLE_RECONCILERS.map(|(table, _)| FeedReader::new(&mut sim, table));
     let pairs = TTLS_MS.iter().flat_map(|one| TTLS_MS.iter().map(move |other| (*one, *other)));
     let mut items = Vec::new();
-    for (number, (older, newer)) in pairs.enumerate() {
+    for (number, (first_ttl_ms, second_ttl_ms)) in pairs.enumerate() {
         for (table, _) in TABLE_RECONCILERS {
             let key = number.to_string();
             // Write concurrently through two nodes to create siblings.
-            put(&mut sim, 0, (table, &key), older);
-            put(&mut sim, 1, (table, &key), newer);
+            put(&mut sim, 0, (table, &key), first_ttl_ms);
+            put(&mut sim, 1, (table, &key), second_ttl_ms);
             items.push((table, key));
         }
     }
@@ -145,10 +145,10 @@ pub(crate) fn unreported_expirations() -> Vec<String> {
             for (table, key) in items.iter().filter(|(table, _)| *table == reader.table) {
                 let id = ItemKey::new(sim.table_id(table).expect("known"), key.as_bytes(), None);
                 let exists = item_exists(&mut sim, (table, key));
-                let observed = reader.observed.get(&id).map(|(exists, _)| *exists);
-                if observed != Some(exists) {
+                let exists_in_feed = reader.reported_items.get(&id).map(|(exists, _)| *exists);
+                if exists_in_feed != Some(exists) {
                     mismatches.push(format!(
-                        "{table}/{key} exists: {exists}, in change feed: {observed:?}"
+                        "{table}/{key} exists: {exists}, in change feed: {exists_in_feed:?}"
                     ));
                 }
             }
@@ -180,7 +180,7 @@ fn steady_stream_of_expirations_is_reported_in_time() {
     let table = sim.table_id("last").expect("table exists");
     for number in 0..ITEM_COUNT {
         let item = ItemKey::new(table, number.to_string().as_bytes(), None);
-        let (exists, observed_ms) = reader.observed[&item];
+        let (exists, observed_ms) = reader.reported_items[&item];
         let expired_ms = start_ms + 10_000 + number * (EXPIRY_INTERVAL_MS + 1);
         assert!(!exists, "{number}");
         let delay_ms = observed_ms.saturating_sub(expired_ms);

@@ -19,9 +19,9 @@ fn read_changes(
         wait_ms: 0,
     };
     let id = sim.request_changes(node, query);
-    let has_response = sim.run_until(timeout_ms, |sim| sim.changes.contains_key(&id));
+    let has_response = sim.run_until(timeout_ms, |sim| sim.change_feed_responses.contains_key(&id));
     assert!(has_response, "no answer within {timeout_ms} ms");
-    let changes = sim.changes.remove(&id).expect("response arrived");
+    let changes = sim.change_feed_responses.remove(&id).expect("response arrived");
     changes.expect("the owners keep the table's changes")
 }
 
@@ -32,14 +32,14 @@ fn change_feed_fails_over_from_hung_primary() {
         let mut reads_from = changes.cursor.sources.iter();
         reads_from.all(|reads_from| reads_from.node == node)
     };
-    let initial = read_changes(&mut sim, 1, ChangeFeedStart::Now, 10_000);
-    assert!(reads_from(&initial, sim.node_id(1)), "a node reads its own log");
+    let initial_page = read_changes(&mut sim, 1, ChangeFeedStart::Now, 10_000);
+    assert!(reads_from(&initial_page, sim.node_id(1)), "a node reads its own log");
     // Run anti-entropy, so that another primary can translate the cursor to its own log.
     sim.run(3 * sim.settings.repair.anti_entropy_interval_ms);
     sim.pause(1);
     put(&mut sim, 0, ("raw", "new"), None);
     let changes =
-        read_changes(&mut sim, 0, ChangeFeedStart::After(initial.cursor), FAILOVER_TIMEOUT_MS);
+        read_changes(&mut sim, 0, ChangeFeedStart::After(initial_page.cursor), FAILOVER_TIMEOUT_MS);
     assert_eq!(changes.items.len(), 1, "only the new item is returned");
     assert!(reads_from(&changes, sim.node_id(0)));
 }

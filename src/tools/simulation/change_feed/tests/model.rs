@@ -47,7 +47,8 @@ enum FeedBug {
     NoBug,
     /// Tombstones are collected without waiting for the change retention period.
     GcIgnoresRetention,
-    /// A change log that started from transferred items is treated as complete for every reader.
+    /// Planted bug: a change log that began with items copied from other nodes is treated as
+    /// complete, even for readers whose cursor predates the copy.
     IncompleteLogTrusted,
     /// An expired cursor is accepted even though the primaries have changed.
     LayoutChangeIgnored,
@@ -87,10 +88,10 @@ struct FeedModelState {
     writes_done: usize,
     last_write_us: u64,
     now_us: u64,
-    layout: u64,
+    layout_version: u64,
     /// Remaining budget of membership changes.
-    membership_changes: u32,
-    comparisons: u32,
+    membership_changes_left: u32,
+    comparisons_left: u32,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -153,9 +154,10 @@ impl ChangeFeedModel {
         reader: &ReaderState,
         node: usize,
     ) -> Option<ReaderState> {
-        let now = CatchUpPoint { at_us: state.now_us, layout_version: state.layout };
-        let seen = CatchUpPoint { at_us: reader.last_poll.0, layout_version: reader.last_poll.1 };
-        let is_recent = match seen.is_within_retention(now, CHANGE_RETENTION_MS) {
+        let now = CatchUpPoint { at_us: state.now_us, layout_version: state.layout_version };
+        let last_poll_point =
+            CatchUpPoint { at_us: reader.last_poll.0, layout_version: reader.last_poll.1 };
+        let is_recent = match last_poll_point.is_within_retention(now, CHANGE_RETENTION_MS) {
             None if self.has_bug(FeedBug::LayoutChangeIgnored) => false,
             is_recent => is_recent?,
         };
@@ -185,11 +187,13 @@ impl ChangeFeedModel {
     /// Returns true if all primaries, and all other nodes that have the item, hold the same state.
     fn replicas_in_sync(&self, state: &FeedModelState) -> bool {
         let primaries = state.primaries();
-        let mut primaries = primaries.map(|node| state.nodes[node].stored.state());
+        let mut primaries = primaries.map(|node| state.nodes[node].store_contents.state());
         let first = primaries.next();
         primaries.all(|state| Some(state) == first) && {
             let mut nodes = state.nodes.iter();
-            nodes.all(|node| node.stored.set.is_none() || Some(node.stored.state()) == first)
+            nodes.all(|node| {
+                node.store_contents.set.is_none() || Some(node.store_contents.state()) == first
+            })
         }
     }
 
@@ -200,14 +204,15 @@ impl ChangeFeedModel {
         } else {
             (CHANGE_RETENTION_MS + TOMBSTONE_EXTRA_RETENTION_MS) * 1_000
         };
-        let has_misplaced_row =
-            |node: &FeedModelNode| node.role != ReplicaRole::Primary && node.stored.set.is_some();
+        let has_misplaced_row = |node: &FeedModelNode| {
+            node.role != ReplicaRole::Primary && node.store_contents.set.is_some()
+        };
         let is_rebuilding = |node: &FeedModelNode| {
             matches!(node.role, ReplicaRole::Joining | ReplicaRole::Rebuilding)
         };
         let mut primaries = state.primaries();
         primaries.all(|node| {
-            let set = state.nodes[node].stored.set.as_ref();
+            let set = state.nodes[node].store_contents.set.as_ref();
             set.is_some_and(SiblingSet::is_absent)
         }) && self.replicas_in_sync(state)
             && !state.nodes.iter().any(|node| has_misplaced_row(node) || is_rebuilding(node))
@@ -225,15 +230,15 @@ impl FeedModelState {
     /// Returns true if the other primaries together have every write, so that losing `node` loses
     /// no data.
     fn is_redundant(&self, node: usize) -> bool {
-        let sets = |nodes: &mut dyn Iterator<Item = usize>| {
-            let mut joined = SiblingSet::new();
-            for set in nodes.filter_map(|node| self.nodes[node].stored.set.as_ref()) {
-                joined.sync(set);
+        let merged_state_of = |nodes: &mut dyn Iterator<Item = usize>| {
+            let mut merged_set = SiblingSet::new();
+            for set in nodes.filter_map(|node| self.nodes[node].store_contents.set.as_ref()) {
+                merged_set.sync(set);
             }
-            joined
+            merged_set
         };
         let mut others = self.primaries().filter(|primary| *primary != node).peekable();
-        others.peek().is_some() && sets(&mut others) == sets(&mut (0..NODES))
+        others.peek().is_some() && merged_state_of(&mut others) == merged_state_of(&mut (0..NODES))
     }
 }
 
@@ -247,7 +252,7 @@ impl stateright::Model for ChangeFeedModel {
         };
         let nodes = (0..NODES).map(|node| FeedModelNode::new(node, 0, START_US, role(node)));
         let nodes: Vec<FeedModelNode> = nodes.collect();
-        let (log, sequence) = nodes[0].stored.log_position();
+        let (log, sequence) = nodes[0].store_contents.log_position();
         vec![FeedModelState {
             nodes,
             comparison: None,
@@ -261,9 +266,9 @@ impl stateright::Model for ChangeFeedModel {
             writes_done: 0,
             last_write_us: 0,
             now_us: START_US,
-            layout: 1,
-            membership_changes: self.membership_changes,
-            comparisons: self.comparisons,
+            layout_version: 1,
+            membership_changes_left: self.membership_changes,
+            comparisons_left: self.comparisons,
         }]
     }
 
@@ -275,11 +280,13 @@ impl stateright::Model for ChangeFeedModel {
         for (from, source) in state.nodes.iter().enumerate() {
             let targets = state.nodes.iter().enumerate();
             for (to, other) in targets.filter(|(_, other)| other.role != ReplicaRole::NonReplica) {
-                if source.stored.set.is_some() && source.stored.state() != other.stored.state() {
+                if source.store_contents.set.is_some()
+                    && source.store_contents.state() != other.store_contents.state()
+                {
                     actions.push(FeedAction::Replicate(from, to));
                 }
             }
-            let may_change_membership = state.membership_changes > 0;
+            let may_change_membership = state.membership_changes_left > 0;
             match source.role {
                 ReplicaRole::NonReplica if may_change_membership => {
                     actions.push(FeedAction::Join(from))
@@ -292,7 +299,7 @@ impl stateright::Model for ChangeFeedModel {
                 }
                 ReplicaRole::NonReplica | ReplicaRole::Primary => {}
             }
-            if source.role == ReplicaRole::NonReplica && source.stored.set.is_some() {
+            if source.role == ReplicaRole::NonReplica && source.store_contents.set.is_some() {
                 actions.push(FeedAction::DropMisplacedRow(from));
             }
         }
@@ -304,7 +311,7 @@ impl stateright::Model for ChangeFeedModel {
                 actions.push(FeedAction::RespondToComparison)
             }
             Some(_) => actions.push(FeedAction::RecordSyncPoint),
-            None if state.comparisons > 0 => {
+            None if state.comparisons_left > 0 => {
                 for from in &primaries {
                     let others = primaries.iter().filter(|to| *to != from);
                     actions.extend(others.map(|to| FeedAction::StartComparison(*from, *to)));
@@ -330,40 +337,40 @@ impl stateright::Model for ChangeFeedModel {
                 state.nodes[node].merge(self.item(state.writes_done));
             }
             FeedAction::Replicate(from, to) => {
-                let set = state.nodes[from].stored.set.clone()?;
+                let set = state.nodes[from].store_contents.set.clone()?;
                 state.nodes[to].merge(set);
             }
             FeedAction::Join(node) => {
-                state.membership_changes -= 1;
+                state.membership_changes_left -= 1;
                 state.nodes[node].role = ReplicaRole::Joining;
             }
             FeedAction::FinishRebuild(node) => {
-                let stored = state.nodes[node].stored.clone();
+                let stored = state.nodes[node].store_contents.clone();
                 let has_all =
-                    |primary: usize| state.nodes[primary].stored.state() == stored.state();
+                    |primary: usize| state.nodes[primary].store_contents.state() == stored.state();
                 if !state.primaries().all(has_all) {
                     return None;
                 }
-                state.layout += u64::from(state.nodes[node].role == ReplicaRole::Joining);
+                state.layout_version += u64::from(state.nodes[node].role == ReplicaRole::Joining);
                 state.nodes[node].role = ReplicaRole::Primary;
             }
             FeedAction::Leave(node) => {
-                state.membership_changes -= 1;
-                state.layout += 1;
+                state.membership_changes_left -= 1;
+                state.layout_version += 1;
                 state.nodes[node].role = ReplicaRole::NonReplica;
             }
             FeedAction::LoseDisk(node) => {
-                state.membership_changes -= 1;
+                state.membership_changes_left -= 1;
                 let disk_losses = state.nodes[node].disk_losses + 1;
                 state.nodes[node] =
                     FeedModelNode::new(node, disk_losses, state.now_us, ReplicaRole::Rebuilding);
                 state.comparison.take_if(|comparison| comparison.from == node);
             }
             FeedAction::DropMisplacedRow(node) => {
-                let local_state = state.nodes[node].stored.state();
+                let local_state = state.nodes[node].store_contents.state();
                 if !state
                     .primaries()
-                    .all(|primary| state.nodes[primary].stored.state() == local_state)
+                    .all(|primary| state.nodes[primary].store_contents.state() == local_state)
                 {
                     return None;
                 }
@@ -374,8 +381,8 @@ impl stateright::Model for ChangeFeedModel {
                 primaries.iter().for_each(|primary| state.nodes[*primary].purge_row());
             }
             FeedAction::StartComparison(from, to) => {
-                let initiator = &state.nodes[from].stored;
-                state.comparisons -= 1;
+                let initiator = &state.nodes[from].store_contents;
+                state.comparisons_left -= 1;
                 state.comparison = Some(AntiEntropyRound {
                     from,
                     to,
@@ -387,8 +394,10 @@ impl stateright::Model for ChangeFeedModel {
             FeedAction::RespondToComparison => {
                 let comparison = state.comparison.as_mut()?;
                 let node = &mut state.nodes[comparison.to];
-                if node.stored.state() == comparison.state && node.role == ReplicaRole::Primary {
-                    let local_position = node.stored.log_position();
+                if node.store_contents.state() == comparison.state
+                    && node.role == ReplicaRole::Primary
+                {
+                    let local_position = node.store_contents.log_position();
                     comparison.responder_position = Some(local_position);
                     record_sync_point(node, local_position, comparison.initiator_position);
                 } else {
@@ -399,7 +408,7 @@ impl stateright::Model for ChangeFeedModel {
                 let comparison = state.comparison.take()?;
                 let node = &mut state.nodes[comparison.from];
                 let local_position = if self.has_bug(FeedBug::SyncPointRecordedLate) {
-                    node.stored.log_position()
+                    node.store_contents.log_position()
                 } else {
                     comparison.initiator_position
                 };
@@ -430,7 +439,7 @@ impl stateright::Model for ChangeFeedModel {
                         return true;
                     };
                     state.primaries().all(|primary| {
-                        let set = state.nodes[primary].stored.set.as_ref();
+                        let set = state.nodes[primary].store_contents.set.as_ref();
                         let expected = set.filter(|set| !set.is_absent()).map(SiblingSet::hash);
                         let read = model.read(state, reader, primary);
                         read.is_none_or(|reader| reader.mirrored_state == expected)
@@ -444,8 +453,8 @@ impl stateright::Model for ChangeFeedModel {
                         return true;
                     };
                     let node = &state.nodes[reader.node];
-                    let has_same_log =
-                        node.role == ReplicaRole::Primary && node.stored.log.log_id == reader.log;
+                    let has_same_log = node.role == ReplicaRole::Primary
+                        && node.store_contents.log.log_id == reader.log;
                     let idle_us = state.now_us - reader.last_poll.0;
                     !has_same_log
                         || idle_us > CHANGE_RETENTION_MS * 1_000
@@ -482,8 +491,8 @@ const DELETION_MODEL: ChangeFeedModel = ChangeFeedModel {
     bug: FeedBug::NoBug,
 };
 
-/// Covers two membership changes, so that a reader must resume on a node that has only transferred
-/// items.
+/// Allows two membership changes, so that a reader must resume on a node whose items were all
+/// copied from other nodes.
 const MEMBERSHIP_MODEL: ChangeFeedModel =
     ChangeFeedModel { membership_changes: 2, comparisons: 0, ..DELETION_MODEL };
 

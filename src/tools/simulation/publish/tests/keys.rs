@@ -32,7 +32,7 @@ fn run_random_key_changes(seed: u64) -> Option<String> {
     let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
     // Release 0.1 does not support access keys, so do not mix releases.
     let mut sim = start_cluster_with(seed, nodes, 5, false);
-    let mut revoked: BTreeSet<u8> = BTreeSet::new();
+    let mut revoked_keys: BTreeSet<u8> = BTreeSet::new();
     for round in 0..30u64 {
         match random_below(6) {
             0 => {
@@ -68,7 +68,7 @@ fn run_random_key_changes(seed: u64) -> Option<String> {
         let is_acknowledged = matches!(try_publish(&mut sim, node, &change), Some(Ok(_)));
         let is_revocation = matches!(change, CatalogChange::RevokeKeys { .. });
         if is_acknowledged && is_revocation {
-            revoked.insert(number);
+            revoked_keys.insert(number);
             let misses_revocation = |node: &usize| {
                 let catalog = stored_catalog(&sim, *node);
                 catalog.key(key_id(number)).is_none_or(|existing| !existing.is_revoked)
@@ -93,8 +93,8 @@ fn run_random_key_changes(seed: u64) -> Option<String> {
     }
     let catalog = sim.machine(0).expect("the node is up").catalog();
     let is_active = |number: &&u8| catalog.keys().any(|(existing, _)| existing == key_id(**number));
-    let resurrected: Vec<&u8> = revoked.iter().filter(is_active).collect();
-    (!resurrected.is_empty()).then(|| format!("revoked keys came back: {resurrected:?}"))
+    let resurrected_keys: Vec<&u8> = revoked_keys.iter().filter(is_active).collect();
+    (!resurrected_keys.is_empty()).then(|| format!("revoked keys came back: {resurrected_keys:?}"))
 }
 
 #[test]
@@ -114,24 +114,25 @@ fn key_change_reports_unreachable_nodes() {
         key: access_key(number, 0),
         base: None,
     };
-    let unconfirmed = |sim: &mut Simulation, change: &CatalogChange| {
+    let count_unconfirmed_nodes = |sim: &mut Simulation, change: &CatalogChange| {
         let Some(Ok(applied)) = try_publish(sim, 0, change) else {
             panic!("{change:?} was rejected");
         };
         applied.unconfirmed_nodes.len()
     };
-    assert_eq!(unconfirmed(&mut sim, &create_key(1)), 0);
+    assert_eq!(count_unconfirmed_nodes(&mut sim, &create_key(1)), 0);
     isolate_nodes(&mut sim, &[2]);
-    assert_eq!(unconfirmed(&mut sim, &create_key(2)), 1);
+    assert_eq!(count_unconfirmed_nodes(&mut sim, &create_key(2)), 1);
     let revoke = CatalogChange::RevokeKeys { ids: [key_id(1)].into(), keeps_children: false };
-    assert_eq!(unconfirmed(&mut sim, &revoke), 1);
+    assert_eq!(count_unconfirmed_nodes(&mut sim, &revoke), 1);
     let catalog =
         |sim: &Simulation, node| sim.machine(node).expect("the node is up").catalog().clone();
-    // The isolated node keeps its stale keys, and catches up after the partition heals.
-    assert!(catalog(&sim, 2).keys().any(|(existing, _)| existing == key_id(1)));
+    // The isolated node still lists the revoked access key, and catches up after the partition
+    // heals.
+    assert!(catalog(&sim, 2).keys().any(|(listed_id, _)| listed_id == key_id(1)));
     sim.restore_links();
     assert!(sim.run_until(WAIT_TIMEOUT_MS, |sim| {
-        let existing: Vec<KeyId> = catalog(sim, 2).keys().map(|(id, _)| id).collect();
-        existing == [key_id(2)]
+        let listed_id: Vec<KeyId> = catalog(sim, 2).keys().map(|(id, _)| id).collect();
+        listed_id == [key_id(2)]
     }));
 }

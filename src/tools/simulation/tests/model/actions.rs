@@ -49,8 +49,9 @@ impl ReplicationModel {
             let orders = self.bounds.gc_vote_orders.iter();
             actions.extend(orders.map(|&order| ModelAction::ProposeGc { node: node_index, order }));
         }
-        let expirable = (0..PRIMARIES).filter(|node_index| self.may_expire(state, *node_index));
-        actions.extend(expirable.map(ModelAction::Expire));
+        let expirable_nodes =
+            (0..PRIMARIES).filter(|node_index| self.may_expire(state, *node_index));
+        actions.extend(expirable_nodes.map(ModelAction::Expire));
         if self.next_vote_is_yes(state) {
             actions.push(ModelAction::VoteOnGc);
         }
@@ -93,7 +94,7 @@ impl ReplicationModel {
                 }
                 for (session, client) in state.sessions.iter().enumerate() {
                     actions.push(write(Some(session), false));
-                    if !client.token.is_empty() {
+                    if !client.causal_context.is_empty() {
                         actions.push(write(Some(session), true));
                     }
                 }
@@ -131,8 +132,8 @@ impl ReplicationModel {
         if state.crashes_left == 0 {
             return;
         }
-        let gc_started =
-            state.gc_proposal.is_some() || state.ghost.writes.iter().any(|w| w.garbage_collected);
+        let gc_started = state.gc_proposal.is_some()
+            || state.ghost_history.writes.iter().any(|w| w.garbage_collected);
         for &kind in self.bounds.crash_kinds {
             match (kind, &state.backup) {
                 (CrashKind::Restore, None) => {
@@ -166,7 +167,7 @@ impl ReplicationModel {
             ModelAction::Expire(node_index) => self.expire(&mut state, node_index),
             ModelAction::Read { session, node: node_index } => {
                 let node = &state.nodes[node_index];
-                state.sessions[session].token = node.set().context().clone();
+                state.sessions[session].causal_context = node.set().context().clone();
                 state.sessions[session].observed_writes = node.observed_writes;
             }
             ModelAction::Write { session, node: node_index, delete, down } => {
@@ -214,7 +215,7 @@ impl ReplicationModel {
                 state.gc_rounds_left -= 1;
                 state.gc_proposal = Some(GcProposal {
                     vote_order,
-                    expected: state.nodes[node_index].replica_state.hash,
+                    expected_hash: state.nodes[node_index].replica_state.hash,
                     covered_writes: state.nodes[node_index].observed_writes,
                     votes: Default::default(),
                 });
@@ -240,24 +241,27 @@ impl ReplicationModel {
                     SendReason::Write(write) if acked => {
                         self.with_put(state, write, |put| put.on_ack(id(to)));
                     }
-                    SendReason::Hint(hint, delivered) => {
+                    SendReason::Hint(hint, delivered_hash) => {
                         state.network.push(ModelMessage::HintAck {
                             from: to,
                             to: from,
                             hint,
-                            delivered,
+                            delivered_hash,
                         });
                     }
                     SendReason::Write(_) | SendReason::AntiEntropy => {}
                 }
             }
-            ModelMessage::HintAck { from, to, hint, delivered } => {
-                self.drop_hint(state, (to, from), hint, delivered)
+            ModelMessage::HintAck { from, to, hint, delivered_hash } => {
+                self.drop_hint(state, (to, from), hint, delivered_hash)
             }
-            ModelMessage::PurgeTombstone { to, expected } => {
+            ModelMessage::PurgeTombstone { to, expected_hash } => {
                 let local_state = state.nodes[to].replica_state.hash;
-                let expected =
-                    if self.has_bug(ModelBug::GcWithoutCompare) { local_state } else { expected };
+                let expected = if self.has_bug(ModelBug::GcWithoutCompare) {
+                    local_state
+                } else {
+                    expected_hash
+                };
                 let had_row = state.nodes[to].row.is_some();
                 state.nodes[to].drop_row(expected);
                 state.purged_rows += u32::from(had_row && state.nodes[to].row.is_none());
@@ -276,9 +280,9 @@ impl ReplicationModel {
                     && self.has_bug(ModelBug::SyncDropsUnseen)
                     && !local_state.context().covers(dot) =>
             {
-                let mut widened = set.context().clone();
-                widened.join(local_state.context());
-                SiblingSet::delta(&widened, dot, version.clone())
+                let mut widened_context = set.context().clone();
+                widened_context.join(local_state.context());
+                SiblingSet::delta(&widened_context, dot, version.clone())
             }
             _ => set.clone(),
         }
@@ -289,44 +293,44 @@ impl ReplicationModel {
             return;
         };
         let Some(row) = hint.row else {
-            // The row no longer exists, so the hint is obsolete.
-            let obsolete = vec![(hint.id, PARTITION, key(), None)];
-            state.nodes[from].execute(StoreRequest::DropHints { hints: obsolete });
+            // Drop the hint, because the row that it refers to no longer exists.
+            let obsolete_hints = vec![(hint.id, PARTITION, key(), None)];
+            state.nodes[from].execute(StoreRequest::DropHints { hints: obsolete_hints });
             return;
         };
-        let delivered = row.set.hash();
-        state.send_state(from, to, SendReason::Hint(hint.id, delivered));
+        let delivered_hash = row.set.hash();
+        state.send_state(from, to, SendReason::Hint(hint.id, delivered_hash));
         if self.has_bug(ModelBug::HintDroppedBeforeAck) {
-            self.drop_hint(state, (from, to), hint.id, delivered);
+            self.drop_hint(state, (from, to), hint.id, delivered_hash);
         }
     }
 
-    /// Deletes a node's hint for `target` after the state `delivered` was handed off. The fallback
-    /// node also deletes its row if it is unchanged.
+    /// Deletes a node's hint for `target` after a hinted handoff. The fallback node also deletes
+    /// its row if the row's hash still equals `delivered_hash`.
     fn drop_hint(
         &self,
         state: &mut ModelState,
         (node_index, target): (usize, usize),
         hint: HintId,
-        delivered: StateHash,
+        delivered_hash: StateHash,
     ) {
         let node = &mut state.nodes[node_index];
-        let (hint, delivered) = if self.has_bug(ModelBug::HintDroppedByTarget) {
-            let renewed = node.hint_for(id(target));
-            (renewed.map_or(hint, |hint| hint.id), node.replica_state.hash)
+        let (hint, delivered_hash) = if self.has_bug(ModelBug::HintDroppedByTarget) {
+            let current_hint = node.hint_for(id(target));
+            (current_hint.map_or(hint, |hint| hint.id), node.replica_state.hash)
         } else {
-            (hint, delivered)
+            (hint, delivered_hash)
         };
-        let then_drop = (node_index == FALLBACK).then_some(delivered);
-        let hints = vec![(hint, PARTITION, key(), then_drop)];
+        let row_hash_to_delete = (node_index == FALLBACK).then_some(delivered_hash);
+        let hints = vec![(hint, PARTITION, key(), row_hash_to_delete)];
         node.execute(StoreRequest::DropHints { hints });
     }
 
     fn crash(&self, state: &mut ModelState, kind: CrashKind, node_index: usize) {
         state.crashes_left -= 1;
-        state.crashed = true;
+        state.has_crashed = true;
         state.puts.retain(|pending| pending.coordinator != node_index);
-        state.merges.retain(|fold| fold.coordinator != node_index);
+        state.merges.retain(|merge| merge.coordinator != node_index);
         // A restarted node ignores acknowledgements of hints that it sent before the crash.
         state.network.retain(
             |message| !matches!(message, ModelMessage::HintAck { to, .. } if *to == node_index),
@@ -344,7 +348,7 @@ impl ReplicationModel {
             CrashKind::Restart => {}
             CrashKind::Wipe => {
                 if self.has_bug(ModelBug::WipedNodeReusesEpoch) {
-                    node.epochs_drawn = 0;
+                    node.epoch_count = 0;
                 }
                 node.incarnation += 1;
                 node.wipe();

@@ -9,8 +9,8 @@ use super::state::{ModelMessage, ModelState, SendReason};
 use super::{ModelBug, ReplicationModel};
 
 impl ReplicationModel {
-    /// Returns true if a majority of primaries hold this node's state and so could agree that it
-    /// has expired.
+    /// Returns true if a majority of primaries hold the same siblings as this node, and so could
+    /// agree that the item has expired.
     pub(super) fn may_expire(&self, state: &ModelState, node_index: usize) -> bool {
         let local_state = &state.nodes[node_index].replica_state;
         let is_same = |other: &usize| state.nodes[*other].replica_state.hash == local_state.hash;
@@ -24,7 +24,7 @@ impl ReplicationModel {
         state.expirations_left -= 1;
         let node = &state.nodes[node_index];
         for (dot, _) in node.set().siblings() {
-            for write in &mut state.ghost.writes {
+            for write in &mut state.ghost_history.writes {
                 write.expired |= write.dot == dot;
             }
         }

@@ -34,7 +34,7 @@ impl std::fmt::Debug for WriteMask {
     }
 }
 
-/// The true record of one stored write.
+/// The model checker's ground-truth record of one stored write.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct GhostWrite {
     pub dot: Dot,

@@ -98,16 +98,16 @@ fn oldest_hint(store: &MemoryStore, target: NodeId) -> Option<Hint> {
     }
 }
 
-/// A node's store contents and ghost state.
+/// A node's store contents, plus the checker's record of the writes that the node has received.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ModelNode {
     content: Arc<StoreContents>,
-    /// Writes that the node has received since it last had no row.
+    /// Writes that the node has received since its row for the item was last created.
     pub observed_writes: WriteMask,
     pub incarnation: u64,
-    /// Number of dot epochs that the node has generated. Real epochs are random and never repeat,
-    /// so a wipe or restore does not reset this.
-    pub epochs_drawn: u64,
+    /// Number of writer epochs (part of each write's dot) that the node has generated. Real epochs
+    /// are random and never repeat, so a wipe or restore does not reset this counter.
+    pub epoch_count: u64,
 }
 
 impl std::ops::Deref for ModelNode {
@@ -120,7 +120,7 @@ impl std::ops::Deref for ModelNode {
 
 impl Hash for ModelNode {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        (self.fingerprint, self.observed_writes, self.incarnation, self.epochs_drawn).hash(state);
+        (self.fingerprint, self.observed_writes, self.incarnation, self.epoch_count).hash(state);
     }
 }
 
@@ -131,7 +131,7 @@ impl ModelNode {
             content: StoreContents::capture(&MemoryStore::new(1)),
             observed_writes: WriteMask::default(),
             incarnation: 1,
-            epochs_drawn: 0,
+            epoch_count: 0,
         }
     }
 

@@ -19,7 +19,7 @@ use super::{CrashKind, InvariantResults, ModelBounds};
 /// A client's causal context and the writes that it has actually observed.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct ClientSession {
-    pub token: Context,
+    pub causal_context: Context,
     pub observed_writes: WriteMask,
 }
 
@@ -29,7 +29,7 @@ pub struct PendingPut {
     pub coordinator: usize,
     pub put: QuorumWrite,
     pub delta: Arc<HashedSiblingSet>,
-    /// Index of the client's write in the ghost history.
+    /// Index of the client's write in the checker's ground-truth history.
     pub write: usize,
     /// Writes acknowledged when the quorum is reached: the client's write and any merge result.
     pub acked_writes: WriteMask,
@@ -43,13 +43,14 @@ pub struct PendingPut {
 pub struct PendingMerge {
     pub coordinator: usize,
     /// The row that the merge is based on.
-    pub base: Row,
-    pub draft: ClientWrite,
+    pub base_row: Row,
+    pub client_write: ClientWrite,
     pub supersedes: WriteMask,
     pub session: Option<usize>,
     pub put: QuorumWrite,
     pub local_hints: Vec<NodeId>,
-    /// The row to store, the client's write and the dot of the merge result.
+    /// Result of the merge, not yet stored: the new row, the client's write as applied, and the dot
+    /// of the merged sibling.
     pub planned_result: Option<(Row, AppliedWrite, Dot)>,
 }
 
@@ -73,10 +74,10 @@ pub enum ModelMessage {
         reason: SendReason,
     },
     /// Sent by the target of a hinted handoff after it has stored the state.
-    HintAck { from: usize, to: usize, hint: HintId, delivered: StateHash },
-    /// Sent to each primary after a successful GC vote: deletes the row if its hash is still
-    /// `expected`.
-    PurgeTombstone { to: usize, expected: StateHash },
+    HintAck { from: usize, to: usize, hint: HintId, delivered_hash: StateHash },
+    /// Sent to each primary after a successful tombstone GC vote. The primary deletes its row if
+    /// the row's hash still matches.
+    PurgeTombstone { to: usize, expected_hash: StateHash },
 }
 
 /// The global state of the replication model.
@@ -87,7 +88,7 @@ pub struct ModelState {
     pub merges: Vec<PendingMerge>,
     pub network: Vec<ModelMessage>,
     pub sessions: Vec<ClientSession>,
-    pub ghost: GhostHistory,
+    pub ghost_history: GhostHistory,
     pub gc_proposal: Option<GcProposal>,
     /// Index of the node that was backed up, and its state at that time.
     pub backup: Option<(usize, ModelNode)>,
@@ -98,7 +99,7 @@ pub struct ModelState {
     pub crashes_left: u32,
     pub gc_rounds_left: u32,
     pub expirations_left: u32,
-    pub crashed: bool,
+    pub has_crashed: bool,
     /// Number of rows deleted by tombstone GC.
     pub purged_rows: u32,
     /// Lazily computed results of the invariant checks.
@@ -149,7 +150,8 @@ pub enum ModelAction {
     /// The next member votes for the GC proposal.
     VoteOnGc,
     CommitGc,
-    /// The state that this primary shares with a majority expires.
+    /// The item's TTL expires, as agreed by a majority of primaries that hold the same siblings as
+    /// the given primary.
     Expire(usize),
 }
 
@@ -162,7 +164,7 @@ impl ModelState {
             merges: Vec::new(),
             network: Vec::new(),
             sessions: vec![ClientSession::default(); bounds.sessions],
-            ghost: GhostHistory::default(),
+            ghost_history: GhostHistory::default(),
             gc_proposal: None,
             backup: None,
             writes_left: bounds.writes,
@@ -172,7 +174,7 @@ impl ModelState {
             crashes_left: bounds.crashes,
             gc_rounds_left: bounds.gc_rounds,
             expirations_left: bounds.expirations,
-            crashed: false,
+            has_crashed: false,
             purged_rows: 0,
             cached_invariants: OnceLock::new(),
         }
@@ -202,14 +204,14 @@ impl Hash for ModelState {
         }
         for merge in &self.merges {
             (merge.coordinator, merge.session, merge.supersedes, &merge.put).hash(hasher);
-            (merge.base.set.hash(), merge.draft.value.is_none()).hash(hasher);
+            (merge.base_row.set.hash(), merge.client_write.value.is_none()).hash(hasher);
         }
         let mut messages: Vec<_> = self.network.iter().map(ModelMessage::canonical_key).collect();
         messages.sort_unstable();
         messages.hash(hasher);
-        (&self.sessions, &self.ghost, &self.gc_proposal, &self.backup).hash(hasher);
+        (&self.sessions, &self.ghost_history, &self.gc_proposal, &self.backup).hash(hasher);
         let budgets = (self.writes_left, self.duplicates_left, self.syncs_left);
-        (budgets, self.crashes_left, self.gc_rounds_left, self.crashed).hash(hasher);
+        (budgets, self.crashes_left, self.gc_rounds_left, self.has_crashed).hash(hasher);
         (self.losses_left, self.purged_rows, self.expirations_left).hash(hasher);
     }
 }
@@ -225,12 +227,12 @@ impl ModelMessage {
                 let reason = Some(*reason);
                 (0, *from, *to, reason, *hint_for, *covered_writes, set.hash)
             }
-            ModelMessage::HintAck { from, to, hint, delivered } => {
-                let reason = Some(SendReason::Hint(*hint, *delivered));
-                (1, *from, *to, reason, None, WriteMask::default(), *delivered)
+            ModelMessage::HintAck { from, to, hint, delivered_hash } => {
+                let reason = Some(SendReason::Hint(*hint, *delivered_hash));
+                (1, *from, *to, reason, None, WriteMask::default(), *delivered_hash)
             }
-            ModelMessage::PurgeTombstone { to, expected } => {
-                (2, 0, *to, None, None, WriteMask::default(), *expected)
+            ModelMessage::PurgeTombstone { to, expected_hash } => {
+                (2, 0, *to, None, None, WriteMask::default(), *expected_hash)
             }
         }
     }

@@ -48,11 +48,13 @@ const EPOCH_BOUNDS: ModelBounds = ModelBounds {
     ..BASE_BOUNDS
 };
 
-/// Crashes, plus clients whose causal contexts contain dots that the crashed node has lost.
+/// Model bounds with one crash, and with clients whose causal contexts refer to writes that the
+/// crashed node has lost.
 const EPOCH_CONTEXT_BOUNDS: ModelBounds =
     ModelBounds { concurrent_puts: 1, crashes: 1, crash_kinds: ALL_CRASH_KINDS, ..BASE_BOUNDS };
 
-/// A hint is updated while hinted handoff is delivering it.
+/// Model bounds in which a new write can update a hint while hinted handoff is delivering that
+/// hint.
 const HINT_BOUNDS: ModelBounds =
     ModelBounds { concurrent_puts: 1, coordinators: &[0, 3], down_sets: &[&[1]], ..BASE_BOUNDS };
 
@@ -81,7 +83,7 @@ const HINT_CRASH_BOUNDS: ModelBounds = ModelBounds {
     ..BASE_BOUNDS
 };
 
-/// Siblings are merged before they are stored.
+/// Model bounds in which the coordinator merges siblings before storing a write.
 const MERGE_BOUNDS: ModelBounds = ModelBounds { writes: 3, merges: true, ..BASE_BOUNDS };
 
 /// An item is written, deleted, garbage-collected and written again.

@@ -26,7 +26,7 @@ use super::{ModelBug, ReplicationModel};
 /// A tombstone GC proposal that is being voted on.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct GcProposal {
-    pub expected: StateHash,
+    pub expected_hash: StateHash,
     /// Writes that the proposed state covers.
     pub covered_writes: WriteMask,
     /// Order in which the members vote.
@@ -59,7 +59,7 @@ impl ReplicationModel {
         let node = proposal.vote_order[index];
         let is_primary = node < PRIMARIES;
         let has_expected_state =
-            !is_primary || state.nodes[node].replica_state.hash == proposal.expected;
+            !is_primary || state.nodes[node].replica_state.hash == proposal.expected_hash;
         let idle = !state.puts.iter().any(|put| put.coordinator == node)
             && !state.merges.iter().any(|merge| merge.coordinator == node);
         let has_no_hints = state.nodes[node].hints.is_empty()
@@ -99,11 +99,11 @@ impl ReplicationModel {
     /// Sends the purge command to every primary. Returns `None` if there is no proposal.
     pub(super) fn commit_gc(&self, state: &mut ModelState) -> Option<()> {
         let proposal = state.gc_proposal.take()?;
-        for (index, write) in state.ghost.writes.iter_mut().enumerate() {
+        for (index, write) in state.ghost_history.writes.iter_mut().enumerate() {
             write.garbage_collected |= proposal.covered_writes.contains(index) && write.is_delete;
         }
         let purges = (0..PRIMARIES)
-            .map(|to| ModelMessage::PurgeTombstone { to, expected: proposal.expected });
+            .map(|to| ModelMessage::PurgeTombstone { to, expected_hash: proposal.expected_hash });
         state.network.extend(purges);
         Some(())
     }

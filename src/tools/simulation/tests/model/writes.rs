@@ -29,8 +29,8 @@ impl ReplicationModel {
         down: &[usize],
     ) {
         let client = session.map(|session| state.sessions[session].clone()).unwrap_or_default();
-        let draft = ClientWrite {
-            client_context: client.token.clone(),
+        let client_write = ClientWrite {
+            client_context: client.causal_context.clone(),
             value: (!is_delete).then(|| Bytes::from_static(b"v")),
             content_type: "".into(),
             idempotency: None,
@@ -44,8 +44,8 @@ impl ReplicationModel {
             QuorumWrite::new(&[primaries], fallbacks, WRITE_QUORUM, false, id(coordinator), is_up);
         let dot_params =
             state.nodes[coordinator].dot_params(coordinator, self.fresh_epoch(state, coordinator));
-        // Detect a locally visible duplicate dot here, because the sibling set would panic on it in
-        // debug builds.
+        // Detect a reused dot (write identifier) before storing the write, because `SiblingSet`
+        // would panic on the duplicate in debug builds.
         let first_dot = Dot {
             actor: Actor { node: id(coordinator), epoch: dot_params.fresh_epoch },
             counter: 1,
@@ -55,26 +55,31 @@ impl ReplicationModel {
         let covers_first_dot = |context: &Context| context.covers(first_dot);
         if !has_epoch
             && (covers_first_dot(state.nodes[coordinator].set().context())
-                || covers_first_dot(&client.token))
+                || covers_first_dot(&client.causal_context))
         {
-            state.ghost.has_duplicate_dot = true;
+            state.ghost_history.has_duplicate_dot = true;
             return;
         }
-        let fold_above = self.bounds.merges.then_some(1);
+        let merge_threshold = self.bounds.merges.then_some(1);
         let mutation = Mutation::Write {
-            write: draft.clone(),
+            write: client_write.clone(),
             mint_params: dot_params,
-            limits: limits(fold_above),
+            limits: limits(merge_threshold),
         };
         match state.nodes[coordinator].update(mutation, local_hints.clone()) {
-            MutationOutcome::Written(written) => {
-                state.count_new_epoch(coordinator, &written);
-                let write =
-                    state.ghost.record_write(written.dot, client.observed_writes, is_delete);
+            MutationOutcome::Written(applied_write) => {
+                state.count_new_epoch(coordinator, &applied_write);
+                let write = state.ghost_history.record_write(
+                    applied_write.dot,
+                    client.observed_writes,
+                    is_delete,
+                );
                 let covered_writes = client.observed_writes.with(write);
                 state.nodes[coordinator].observed_writes.union_with(covered_writes);
-                let delta = HashedSiblingSet::new(self.outgoing_delta(&client.token, &written));
-                self.update_session(state, session, coordinator, &written, covered_writes);
+                let delta = HashedSiblingSet::new(
+                    self.outgoing_delta(&client.causal_context, &applied_write),
+                );
+                self.update_session(state, session, coordinator, &applied_write, covered_writes);
                 let pending = PendingPut {
                     coordinator,
                     put,
@@ -86,11 +91,11 @@ impl ReplicationModel {
                 };
                 self.replicate(state, pending);
             }
-            MutationOutcome::NeedsMerge(base) => {
+            MutationOutcome::NeedsMerge(base_row) => {
                 let merge = PendingMerge {
                     coordinator,
-                    base,
-                    draft,
+                    base_row,
+                    client_write,
                     supersedes: client.observed_writes,
                     session,
                     put,
@@ -109,25 +114,26 @@ impl ReplicationModel {
         if self.has_bug(ModelBug::ReusedEpoch) && has_no_epoch {
             return 1;
         }
-        node.epochs_drawn + 1
+        node.epoch_count + 1
     }
 
-    /// Returns the delta to replicate, with the gaps in its context filled if that bug is planted.
-    fn outgoing_delta(&self, client: &Context, written: &AppliedWrite) -> SiblingSet {
+    /// Returns the delta to replicate. If `ModelBug::ContextCoversGaps` is planted, the delta's
+    /// causal context wrongly covers unseen writes.
+    fn outgoing_delta(&self, client_context: &Context, applied_write: &AppliedWrite) -> SiblingSet {
         if !self.has_bug(ModelBug::ContextCoversGaps) {
-            return written.delta.clone();
+            return applied_write.delta.clone();
         }
-        let mut widened = client.clone();
-        for (actor, seen) in written.delta.context().iter() {
-            for counter in 1..=seen.max_counter() {
+        let mut widened_context = client_context.clone();
+        for (actor, seen_counters) in applied_write.delta.context().iter() {
+            for counter in 1..=seen_counters.max_counter() {
                 let dot = Dot { actor, counter };
-                if dot != written.dot {
-                    widened.add(dot, seen.newest_us);
+                if dot != applied_write.dot {
+                    widened_context.add(dot, seen_counters.newest_us);
                 }
             }
         }
-        let (dot, version) = written.delta.siblings().next().expect("a delta has its write");
-        SiblingSet::delta(&widened, dot, version.clone())
+        let (dot, version) = applied_write.delta.siblings().next().expect("a delta has its write");
+        SiblingSet::delta(&widened_context, dot, version.clone())
     }
 
     /// Adds the write to its client's causal context.
@@ -136,47 +142,58 @@ impl ReplicationModel {
         state: &mut ModelState,
         session: Option<usize>,
         coordinator: usize,
-        written: &AppliedWrite,
+        applied_write: &AppliedWrite,
         observed: WriteMask,
     ) {
         let Some(session) = session else { return };
         let local_state = state.nodes[coordinator].replica_state.clone();
         let client = &mut state.sessions[session];
-        client.token.join(written.delta.context());
+        client.causal_context.join(applied_write.delta.context());
         client.observed_writes.union_with(observed);
         if self.has_bug(ModelBug::TokenCoversUnseen) {
-            client.token.join(local_state.set.context());
+            client.causal_context.join(local_state.set.context());
         }
     }
 
     fn plan_merge(&self, state: &mut ModelState, mut merge: PendingMerge) {
         let dot_params = state.nodes[merge.coordinator]
             .dot_params(merge.coordinator, self.fresh_epoch(state, merge.coordinator));
-        let (planned, written) = plan_write(merge.base.clone(), &merge.draft, &dot_params);
+        let (planned_row, applied_write) =
+            plan_write(merge.base_row.clone(), &merge.client_write, &dot_params);
         let merged_value = Some(Bytes::from_static(b"f"));
         let (row, dot) =
-            plan_merge(planned, (merged_value, "".into()), None, &dot_params, usize::MAX);
-        state.count_new_epoch(merge.coordinator, &written);
-        merge.planned_result = Some((row, written, dot));
+            plan_merge(planned_row, (merged_value, "".into()), None, &dot_params, usize::MAX);
+        state.count_new_epoch(merge.coordinator, &applied_write);
+        merge.planned_result = Some((row, applied_write, dot));
         state.merges.push(merge);
     }
 
     pub(super) fn finish_merge(&self, state: &mut ModelState, position: usize) {
         let mut merge = state.merges.remove(position);
         let coordinator = merge.coordinator;
-        let (row, written, dot) =
+        let (row, applied_write, dot) =
             merge.planned_result.take().expect("a pending merge has a planned result");
-        let expected = merge.base.set.hash();
+        let expected = merge.base_row.set.hash();
         let swap = Mutation::Replace { expected, row: row.clone() };
         match state.nodes[coordinator].update(swap, merge.local_hints.clone()) {
             MutationOutcome::Replaced => {
-                let is_delete = merge.draft.value.is_none();
+                let is_delete = merge.client_write.value.is_none();
                 let previously_observed = state.nodes[coordinator].observed_writes;
-                let write = state.ghost.record_write(written.dot, merge.supersedes, is_delete);
+                let write = state.ghost_history.record_write(
+                    applied_write.dot,
+                    merge.supersedes,
+                    is_delete,
+                );
                 let covered_writes = merge.supersedes.with(write);
-                self.update_session(state, merge.session, coordinator, &written, covered_writes);
+                self.update_session(
+                    state,
+                    merge.session,
+                    coordinator,
+                    &applied_write,
+                    covered_writes,
+                );
                 let observed = WriteMask(previously_observed.0 | covered_writes.0);
-                let merge_write = state.ghost.record_write(dot, observed, false);
+                let merge_write = state.ghost_history.record_write(dot, observed, false);
                 state.nodes[coordinator].observed_writes = observed.with(merge_write);
                 let pending = PendingPut {
                     coordinator,
@@ -190,7 +207,7 @@ impl ReplicationModel {
                 self.replicate(state, pending);
             }
             MutationOutcome::Conflict(row) => {
-                merge.base = row;
+                merge.base_row = row;
                 self.plan_merge(state, merge);
             }
             other => unreachable!("a swap gave {other:?}"),
@@ -241,7 +258,7 @@ impl ReplicationModel {
                     });
                 }
                 PutAction::RespondSuccess => {
-                    for (position, write) in state.ghost.writes.iter_mut().enumerate() {
+                    for (position, write) in state.ghost_history.writes.iter_mut().enumerate() {
                         write.acked |= pending.acked_writes.contains(position);
                     }
                 }
@@ -256,8 +273,8 @@ impl ReplicationModel {
 
 impl ModelState {
     /// Advances the node's epoch counter if the write used a new epoch.
-    fn count_new_epoch(&mut self, coordinator: usize, written: &AppliedWrite) {
+    fn count_new_epoch(&mut self, coordinator: usize, applied_write: &AppliedWrite) {
         let node = &mut self.nodes[coordinator];
-        node.epochs_drawn += u64::from(written.dot.actor.epoch.0 == node.epochs_drawn + 1);
+        node.epoch_count += u64::from(applied_write.dot.actor.epoch.0 == node.epoch_count + 1);
     }
 }

@@ -23,8 +23,8 @@ impl TestCluster {
         };
         let effects = node.tick(now_ms, now_us, &mut self.rng);
         // Send the failure detector's probes, as the protocol state machine would.
-        let due = node.detector_mut().due_probes(now_ms).into_iter();
-        let probes: Vec<(NodeId, Address)> = due
+        let due_peers = node.detector_mut().due_probes(now_ms).into_iter();
+        let probes: Vec<(NodeId, Address)> = due_peers
             .map(|to| (to, node.address(to).expect("only members are probed").clone()))
             .collect();
         self.execute_effects(name, effects);
@@ -54,9 +54,9 @@ impl TestCluster {
                     effects.extend(node.on_synced(version, digest));
                 } else {
                     let name = name.to_owned();
-                    let done =
+                    let completion_event =
                         SimulationEvent::TransferCompleted { name, incarnation, version, digest };
-                    self.schedule(transfer_ms, done);
+                    self.schedule(transfer_ms, completion_event);
                 }
             }
         }
@@ -111,8 +111,8 @@ impl TestCluster {
         self.traffic = (self.traffic.0 + 1, self.traffic.1 + bytes.len() as u64);
         let listener = self.listener(&address);
         let crosses_partition = |side: &[String]| {
-            let inside = |name: &str| side.iter().any(|member| member == name);
-            listener.as_deref().is_some_and(|other| inside(name) != inside(other))
+            let is_isolated = |name: &str| side.iter().any(|member| member == name);
+            listener.as_deref().is_some_and(|other| is_isolated(name) != is_isolated(other))
         };
         if !self.isolated_nodes.is_empty() && crosses_partition(&self.isolated_nodes) {
             return;
@@ -142,9 +142,9 @@ impl TestCluster {
     }
 
     pub(super) fn listener(&self, address: &Address) -> Option<String> {
-        let listens =
+        let is_listening =
             |host: &SimulatedHost| host.membership.is_some() && host.identity.address == *address;
-        self.hosts.iter().find(|(_, host)| listens(host)).map(|(name, _)| name.clone())
+        self.hosts.iter().find(|(_, host)| is_listening(host)).map(|(name, _)| name.clone())
     }
 
     pub(super) fn handle_event(&mut self, event: SimulationEvent) {
@@ -156,9 +156,9 @@ impl TestCluster {
                 };
                 let paused_until_ms = self.hosts[&name].paused_until_ms;
                 if paused_until_ms > now_ms {
-                    let deferred =
+                    let deferred_event =
                         SimulationEvent::MessageArrived { from, from_name, address, bytes };
-                    self.schedule(paused_until_ms - now_ms + 1, deferred);
+                    self.schedule(paused_until_ms - now_ms + 1, deferred_event);
                     return;
                 }
                 let message = postcard::from_bytes(&bytes).expect("the message decodes");

@@ -18,8 +18,8 @@ fn stable_leader(state: &mut State) {
     state.run(&[0, 1, 2], |_| false);
 }
 
-/// Makes node 0 and then node 2 lead and persist an entry that no other member has, and re-elects
-/// node 0.
+/// Creates divergent logs: node 0 and then node 2 each become leader and persist an entry that no
+/// other member has. Then re-elects node 0.
 fn divergent_logs(state: &mut State) {
     stable_leader(state);
     state.apply_action(&ModelAction::Propose(0));
@@ -31,7 +31,8 @@ fn divergent_logs(state: &mut State) {
     state.network.clear();
     state.apply_action(&ModelAction::Crash(2));
     state.apply_action(&ModelAction::Crash(0));
-    // The first campaign fails, because the others have already voted in that term.
+    // Campaign twice: the first election fails, because the other nodes have already voted in that
+    // term.
     state.apply_action(&ModelAction::Campaign(0));
     state.apply_action(&ModelAction::Campaign(0));
     state.run(&[0, 1], |state| state.invariants.leader_count() == 3);
@@ -112,7 +113,11 @@ fn find_violation(
 }
 
 /// Asserts that the invariants hold within the bounds, and that each planted bug violates them.
-fn check(bounds: ModelBounds, setup: fn(&mut State), bugs: &[PlantedBug]) {
+fn assert_invariants_and_detect_bugs(
+    bounds: ModelBounds,
+    setup: fn(&mut State),
+    bugs: &[PlantedBug],
+) {
     assert_eq!(find_violation(bounds, setup, None), None);
     for bug in bugs {
         let violation = find_violation(bounds, setup, Some(*bug));
@@ -136,28 +141,28 @@ const NO_CLIENTS: ModelBounds = ModelBounds {
 fn crashes_preserve_invariants() {
     let bounds = ModelBounds { crashes: 1, ..NO_CLIENTS };
     let bugs = [PlantedBug::VoteBeforeSync, PlantedBug::EntryBeforeSync];
-    check(bounds, no_setup, &bugs);
+    assert_invariants_and_detect_bugs(bounds, no_setup, &bugs);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn new_leader_reads_acknowledged_writes() {
     let bounds = ModelBounds { writer: Some(0), reader: Some(1), ..NO_CLIENTS };
-    check(bounds, stable_leader, &[PlantedBug::LeaderServesEarly]);
+    assert_invariants_and_detect_bugs(bounds, stable_leader, &[PlantedBug::LeaderServesEarly]);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn deposed_leader_serves_no_stale_read() {
     let bounds = ModelBounds { writer: Some(1), reader: Some(0), ..NO_CLIENTS };
-    check(bounds, stable_leader, &[PlantedBug::ReadIndexSkipped]);
+    assert_invariants_and_detect_bugs(bounds, stable_leader, &[PlantedBug::ReadIndexSkipped]);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn batched_read_index_serves_no_stale_read() {
     let bounds = ModelBounds { crashes: 1, writer: Some(1), batched_reader: Some(0), ..NO_CLIENTS };
-    check(bounds, stable_leader, &[PlantedBug::TermChangeIgnored]);
+    assert_invariants_and_detect_bugs(bounds, stable_leader, &[PlantedBug::TermChangeIgnored]);
 }
 
 /// Reproduces the scenario in figure 3.7 of Ongaro's thesis.
@@ -166,7 +171,7 @@ fn batched_read_index_serves_no_stale_read() {
 fn old_term_entries_commit_only_through_current_term() {
     let bounds =
         ModelBounds { elections: &[0, 2, 0, 0, 2], crashes: 2, writer: Some(0), ..NO_CLIENTS };
-    check(bounds, divergent_logs, &[PlantedBug::OldTermCounted]);
+    assert_invariants_and_detect_bugs(bounds, divergent_logs, &[PlantedBug::OldTermCounted]);
 }
 
 #[test]
@@ -175,7 +180,7 @@ fn joint_consensus_requires_both_majorities() {
     let bounds = ModelBounds { elections: &[0, 0, 2], crashes: 1, ..NO_CLIENTS };
     let bugs =
         [PlantedBug::JointQuorumIgnoresOldVoters, PlantedBug::InheritedConfigAssumedCommitted];
-    check(bounds, unreplicated_membership_change, &bugs);
+    assert_invariants_and_detect_bugs(bounds, unreplicated_membership_change, &bugs);
 }
 
 #[test]
@@ -188,7 +193,11 @@ fn witness_vote_is_counted_once() {
         nodes: 4,
         ..NO_CLIENTS
     };
-    check(bounds, witness_after_leader_crash, &[PlantedBug::VoteCountsTwice]);
+    assert_invariants_and_detect_bugs(
+        bounds,
+        witness_after_leader_crash,
+        &[PlantedBug::VoteCountsTwice],
+    );
 }
 
 #[test]
@@ -202,12 +211,20 @@ fn witness_leader_serves_no_reads() {
         reader: Some(3),
         ..NO_CLIENTS
     };
-    check(bounds, witness_after_leader_crash, &[PlantedBug::ServesWithoutFullState]);
+    assert_invariants_and_detect_bugs(
+        bounds,
+        witness_after_leader_crash,
+        &[PlantedBug::ServesWithoutFullState],
+    );
 }
 
 #[test]
 #[ignore = "full tier"]
 fn witnesses_never_form_a_majority() {
     let bounds = ModelBounds { elections: &[0, 1], nodes: 4, ..NO_CLIENTS };
-    check(bounds, witness_majority_requested, &[PlantedBug::WitnessMajorityAllowed]);
+    assert_invariants_and_detect_bugs(
+        bounds,
+        witness_majority_requested,
+        &[PlantedBug::WitnessMajorityAllowed],
+    );
 }

@@ -31,7 +31,8 @@ impl RaftSimulation {
         }
         let is_witness = is_witness == Some(true);
         if (node.disk.has_full_state || is_witness) && raft.has_entry(required_entry) {
-            // The member has caught up, but a witness may need the items later.
+            // Skip the snapshot, since the member has caught up. For a witness (log-only voter),
+            // check again later in case it is promoted.
             if is_witness {
                 self.schedule(500, node_index, Event::StartSnapshot { from, required_entry });
             }
@@ -43,7 +44,7 @@ impl RaftSimulation {
             && let Some((write_id, keeps_log_tail)) = raft.install_snapshot(applied, &members)
         {
             raft.set_has_full_state(now, false, &mut actions);
-            node.applied = applied.0;
+            node.applied_index = applied.0;
             node.snapshot_index = applied.0;
             node.snapshot_count += 1;
             let snapshot_count = node.snapshot_count;
@@ -75,7 +76,8 @@ impl RaftSimulation {
         self.write(node_index, write);
     }
 
-    /// Deletes a removed member's state except its hard state, unless it has been added again.
+    /// Deletes a removed member's state except its term and vote, unless the member has been added
+    /// again.
     pub(super) fn leave(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         if let Some(raft) = node.raft.as_ref().filter(|raft| raft.is_removed()) {
@@ -85,14 +87,14 @@ impl RaftSimulation {
             node.raft = None;
             node.incarnation += 1;
             node.tick_at = None;
-            (node.applied, node.snapshot_index) = (node.disk.applied.0, 0);
+            (node.applied_index, node.snapshot_index) = (node.disk.applied.0, 0);
             node.snapshot_count += 1;
         }
     }
 
-    /// Schedules a snapshot for a follower, and checks that it is justified. The log must be
-    /// retained for every voter that is not far behind, unless the leader itself started from a
-    /// snapshot.
+    /// Schedules a snapshot for a follower, and checks that the leader did not compact its log too
+    /// early. A voter that lags by less than three log segments must not need a snapshot, unless
+    /// the leader itself started from one.
     pub(super) fn on_needs_snapshot(&mut self, node_index: usize, member: Member) {
         let node = &self.nodes[node_index];
         if !node.disk.has_full_state {
@@ -107,11 +109,12 @@ impl RaftSimulation {
             let follower_disk = &self.nodes[target].disk;
             let log = follower_disk.log.iter().map(|entry| &**entry);
             let missing_bytes = self.invariants.missing_bytes(follower_disk.applied.0, log);
-            // The leader may not know yet that the member has installed a snapshot.
+            // Exempt a member that has installed a snapshot: the leader may not know of that
+            // snapshot yet.
             let had_snapshot = self.nodes[target].snapshot_count > 0;
             let is_small_lag = missing_bytes < 3 * log::SEGMENT_BYTES && !had_snapshot;
-            let is_justified = !is_voter || !is_compacted || !is_small_lag;
-            self.invariants.check(is_justified, || {
+            let is_snapshot_allowed = !is_voter || !is_compacted || !is_small_lag;
+            self.invariants.check(is_snapshot_allowed, || {
                 format!(
                     "the log was compacted ahead of {member:?}, which lacks {missing_bytes} bytes"
                 )

@@ -41,16 +41,16 @@ struct CheckpointPacer {
 }
 
 impl CheckpointPacer {
-    fn record_write(&mut self, offset: u64, amount: u64) -> io::Result<()> {
+    fn record_write(&mut self, offset: u64, byte_count: u64) -> io::Result<()> {
         let Some(flush) = &mut self.flush else {
             return Ok(());
         };
-        let end = offset + amount;
+        let end = offset + byte_count;
         let dirty_range = match &self.dirty_range {
             None => offset..end,
             Some(range) => range.start.min(offset)..range.end.max(end),
         };
-        self.dirty_bytes += amount;
+        self.dirty_bytes += byte_count;
         if self.dirty_bytes < FLUSH_CHUNK_BYTES {
             self.dirty_range = Some(dirty_range);
             return Ok(());
@@ -76,8 +76,8 @@ pub fn range_flusher(database: SharedFile) -> FlushRangeFn {
 
     let mut is_supported = true;
     Box::new(move |range| {
-        let (offset, amount) = (range.start.cast_signed(), range.end - range.start);
-        let wait_for_all = libc::SYNC_FILE_RANGE_WAIT_BEFORE
+        let (offset, byte_count) = (range.start.cast_signed(), range.end - range.start);
+        let sync_flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
             | libc::SYNC_FILE_RANGE_WRITE
             | libc::SYNC_FILE_RANGE_WAIT_AFTER;
         // SAFETY: the descriptor is open, and no memory is passed.
@@ -86,8 +86,8 @@ pub fn range_flusher(database: SharedFile) -> FlushRangeFn {
                 libc::sync_file_range(
                     database.as_raw_fd(),
                     offset,
-                    amount.cast_signed(),
-                    wait_for_all,
+                    byte_count.cast_signed(),
+                    sync_flags,
                 )
             } == 0;
         if succeeded {
@@ -128,16 +128,16 @@ unsafe extern "C" fn open(
 unsafe extern "C" fn write(
     file: *mut ffi::sqlite3_file,
     data: *const c_void,
-    amount: c_int,
+    byte_count: c_int,
     offset: i64,
 ) -> c_int {
     let write = VFS_SHIM.base_methods().xWrite.expect("checked");
-    let code = unsafe { write(file, data, amount, offset) };
+    let code = unsafe { write(file, data, byte_count, offset) };
     if code != ffi::SQLITE_OK {
         return code;
     }
     let pacer: &mut CheckpointPacer = unsafe { VFS_SHIM.shim_state(file) };
-    match pacer.record_write(offset.cast_unsigned(), u64::from(amount.cast_unsigned())) {
+    match pacer.record_write(offset.cast_unsigned(), u64::from(byte_count.cast_unsigned())) {
         Ok(()) => ffi::SQLITE_OK,
         Err(error) => {
             tracing::error!(%error, "failed to flush checkpointed pages to disk");

@@ -127,9 +127,9 @@ unsafe fn flush(file: *mut ffi::sqlite3_file) -> c_int {
         return ffi::SQLITE_OK;
     }
     let write = VFS_SHIM.base_methods().xWrite.expect("checked");
-    let amount = buffer.bytes.len() as c_int;
+    let byte_count = buffer.bytes.len() as c_int;
     let bytes = buffer.bytes.as_ptr().cast::<c_void>();
-    let code = unsafe { write(file, bytes, amount, buffer.offset) };
+    let code = unsafe { write(file, bytes, byte_count, buffer.offset) };
     buffer.written_end = buffer.end_offset();
     buffer.bytes.clear();
     code
@@ -152,16 +152,17 @@ unsafe fn preallocate(file: *mut ffi::sqlite3_file) {
     if end > buffer.written_end {
         return;
     }
-    // Even if preallocation fails, it is not retried until the WAL reaches this offset.
+    // Record the new end before writing the zeros, so that a failed preallocation is not retried
+    // until the WAL reaches that offset.
     let allocated_end = end + end.min(MAX_PREALLOCATION_BYTES);
     buffer.allocated_end = allocated_end;
     while end < allocated_end {
-        let amount = (allocated_end - end).min(ZEROS.len() as i64);
+        let byte_count = (allocated_end - end).min(ZEROS.len() as i64);
         let zeros = ZEROS.as_ptr().cast::<c_void>();
-        if unsafe { write(file, zeros, amount as c_int, end) } != ffi::SQLITE_OK {
+        if unsafe { write(file, zeros, byte_count as c_int, end) } != ffi::SQLITE_OK {
             return;
         }
-        end += amount;
+        end += byte_count;
     }
 }
 
@@ -177,11 +178,11 @@ unsafe fn flush_then(file: *mut ffi::sqlite3_file, operation: impl FnOnce() -> c
 unsafe extern "C" fn write(
     file: *mut ffi::sqlite3_file,
     data: *const c_void,
-    amount: c_int,
+    byte_count: c_int,
     offset: i64,
 ) -> c_int {
     unsafe {
-        let bytes = slice::from_raw_parts(data.cast::<u8>(), amount as usize);
+        let bytes = slice::from_raw_parts(data.cast::<u8>(), byte_count as usize);
         if !frame_buffer(file).accepts(bytes, offset) {
             let code = flush(file);
             if code != ffi::SQLITE_OK {
@@ -189,7 +190,9 @@ unsafe extern "C" fn write(
             }
         }
         if !frame_buffer(file).accepts(bytes, offset) {
-            return VFS_SHIM.base_methods().xWrite.expect("checked")(file, data, amount, offset);
+            return VFS_SHIM.base_methods().xWrite.expect("checked")(
+                file, data, byte_count, offset,
+            );
         }
         if frame_buffer(file).push(bytes, offset) { flush(file) } else { ffi::SQLITE_OK }
     }
@@ -198,11 +201,11 @@ unsafe extern "C" fn write(
 unsafe extern "C" fn read(
     file: *mut ffi::sqlite3_file,
     destination: *mut c_void,
-    amount: c_int,
+    byte_count: c_int,
     offset: i64,
 ) -> c_int {
     let read = VFS_SHIM.base_methods().xRead.expect("checked");
-    unsafe { flush_then(file, || read(file, destination, amount, offset)) }
+    unsafe { flush_then(file, || read(file, destination, byte_count, offset)) }
 }
 
 unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: i64) -> c_int {

@@ -20,7 +20,7 @@ use crate::disk::execute_sync;
 
 pub const TABLE: TableId = TableId(1);
 pub const PARTITION: Partition = Partition(0);
-const REPLICATION_CLASS: ReplicationFactor = 2;
+const REPLICATION_FACTOR: ReplicationFactor = 2;
 /// Retention period of the change log.
 pub const CHANGE_RETENTION_MS: u64 = 3_600_000;
 /// A node's role for the modelled partition.
@@ -48,18 +48,19 @@ pub struct FeedModelNode {
     pub role: ReplicaRole,
     /// Number of times that the node has lost its disk.
     pub disk_losses: u64,
-    pub stored: Arc<StoreContents>,
+    pub store_contents: Arc<StoreContents>,
 }
 
 impl PartialEq for FeedModelNode {
     fn eq(&self, other: &Self) -> bool {
-        (self.role, self.stored.fingerprint) == (other.role, other.stored.fingerprint)
+        (self.role, self.store_contents.fingerprint)
+            == (other.role, other.store_contents.fingerprint)
     }
 }
 
 impl Hash for FeedModelNode {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        (self.role, self.stored.fingerprint).hash(state);
+        (self.role, self.store_contents.fingerprint).hash(state);
     }
 }
 
@@ -106,7 +107,7 @@ impl StoreContents {
 pub fn read_changes(store: &MemoryStore, query: ChangeLogRead) -> Option<ChangeBatch> {
     let request = StoreRequest::ReadChanges {
         params: query,
-        class: REPLICATION_CLASS,
+        replication_factor: REPLICATION_FACTOR,
         max_bytes: usize::MAX,
     };
     match execute(store, request) {
@@ -131,19 +132,19 @@ impl FeedModelNode {
     pub fn new(node: usize, disk_losses: u64, now_us: u64, role: ReplicaRole) -> Self {
         let store = MemoryStore::new(1 + node as u64 + disk_losses * NODES as u64);
         apply_retention(&store, now_us);
-        FeedModelNode { role, disk_losses, stored: StoreContents::capture(&store) }
+        FeedModelNode { role, disk_losses, store_contents: StoreContents::capture(&store) }
     }
 
     pub fn store(&self) -> MemoryStore {
         let store = MemoryStore::new(0);
-        store.restore(self.stored.snapshot.clone());
+        store.restore(self.store_contents.snapshot.clone());
         store
     }
 
     pub fn modify_store(&mut self, modify_store: impl FnOnce(&MemoryStore)) {
         let store = self.store();
         modify_store(&store);
-        self.stored = StoreContents::capture(&store);
+        self.store_contents = StoreContents::capture(&store);
     }
 
     pub fn merge(&mut self, set: SiblingSet) {
@@ -156,7 +157,7 @@ impl FeedModelNode {
     pub fn purge_row(&mut self) {
         let request = StoreRequest::DeleteRows {
             partition: PARTITION,
-            items: vec![(key(), self.stored.state())],
+            items: vec![(key(), self.store_contents.state())],
             hints: false,
         };
         self.modify_store(|store| drop(execute(store, request)));
@@ -168,7 +169,7 @@ pub fn record_sync_point(node: &mut FeedModelNode, local: (u64, u64), remote: (u
     let log_position =
         |(log_id, sequence)| PartitionLogPositions { log_id, sequences: vec![sequence] };
     let (local, remote) = (log_position(local), log_position(remote));
-    let partitions = [(PARTITION, REPLICATION_CLASS)].into_iter();
+    let partitions = [(PARTITION, REPLICATION_FACTOR)].into_iter();
     let request = StoreRequest::RecordSyncPoints {
         peer_log_id: remote.log_id,
         period: 1,
