@@ -75,7 +75,7 @@ mod tests {
         for unknown in ["KINFOLD_SEED", "KINFOLD_PORT", "KINFOLD_DATADIR"] {
             let warnings = warnings_for(&[(unknown, "8101"), ("KINFOLD_NAME", "a")]);
             assert_eq!(warnings.len(), 1, "{unknown}");
-            assert!(warnings[0].contains(&format!("variable {unknown} is")), "{warnings:?}");
+            assert!(warnings[0].contains(&format!("unknown variable {unknown};")), "{warnings:?}");
             assert!(warnings[0].contains("KINFOLD_SEEDS"), "{warnings:?}");
         }
     }

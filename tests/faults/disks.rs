@@ -133,7 +133,7 @@ fn check_full_disk_recovery(cluster: &Cluster, set_full: impl Fn(bool)) {
     } else {
         let log = node.log_text();
         let last_line = log.lines().last().unwrap_or_default();
-        let names_cause = last_line.contains("no room")
+        let names_cause = last_line.contains("free disk space")
             || last_line.contains("full")
             || last_line.contains("items-");
         assert!(names_cause, "the error must name the cause or the file: {last_line}");
@@ -265,7 +265,7 @@ fn failed_fsync_terminates_process() {
     assert_eq!(node.wait_for_exit().code(), Some(EXIT_FAILED_SYNC));
     let log = node.log_text();
     let last_line = log.lines().last().unwrap_or_default();
-    assert!(last_line.starts_with("kinfold: node a ends"), "{last_line}");
+    assert!(last_line.starts_with("kinfold: node a is exiting"), "{last_line}");
     assert!(last_line.contains("its disk failed to persist"), "{last_line}");
     // The node cannot start while fsync keeps failing.
     node.start();

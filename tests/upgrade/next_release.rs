@@ -92,7 +92,7 @@ fn upgrade_and_enable_setting(previous: &Release, next: &Release) {
     let mentions_version =
         ["newer kinfold", "later release"].iter().any(|expected| last_line.contains(expected));
     assert!(mentions_version, "{last_line}");
-    assert!(!last_line.contains("damaged"), "{last_line}");
+    assert!(!last_line.contains("damaged") && !last_line.contains("corrupt"), "{last_line}");
     next.install_on(node);
     node.start();
     assert!(cluster.wait_healthy(), "another process took a node's port");

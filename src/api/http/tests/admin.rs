@@ -187,7 +187,7 @@ async fn risky_table_changes_return_warnings() {
     let oversized = server.put("/v1/tables/t", &[], r#"{"n": 9, "r": 1}"#).await;
     let text = json!(warnings(&oversized)).to_string();
     assert!(text.contains("w needs 5 nodes and there is 3: writes are rejected"), "{text}");
-    assert!(!text.contains("reads are refused"), "{text}");
+    assert!(!text.contains("reads are rejected"), "{text}");
     let replaced = server.put("/v1/tables/t", &[], r#"{"n": 3}"#).await;
     let text = json!(warnings(&replaced)).to_string();
     assert!(text.contains("reset to their defaults: r;"), "{text}");
