@@ -314,10 +314,10 @@ async fn open_loop(
                         lock(&outcomes.rejection_latencies_us).push(latency_us)
                     }
                     RequestOutcome::OtherError => {
-                        drop(outcomes.other_errors.fetch_add(1, Ordering::Relaxed))
+                        outcomes.other_errors.fetch_add(1, Ordering::Relaxed);
                     }
                     RequestOutcome::NoResponse => {
-                        drop(outcomes.no_response.fetch_add(1, Ordering::Relaxed))
+                        outcomes.no_response.fetch_add(1, Ordering::Relaxed);
                     }
                 }
             });

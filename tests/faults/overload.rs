@@ -165,14 +165,10 @@ fn connection_limit_rejects_clients_but_admits_peers() {
     };
     eventually("new connections are rejected", || {
         let response = get_on_new_connection();
-        match response.starts_with("http/1.1 503") {
-            true if response.contains("retry-after: 1")
-                && response.contains("connection: close") =>
-            {
-                Ok(())
-            }
-            _ => Err(response),
-        }
+        let is_rejected = response.starts_with("http/1.1 503")
+            && response.contains("retry-after: 1")
+            && response.contains("connection: close");
+        if is_rejected { Ok(()) } else { Err(response) }
     });
     // Health checks still succeed, and a restarted peer can still connect.
     let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");

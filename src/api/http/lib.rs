@@ -416,9 +416,10 @@ impl Api {
                 "not_ready" | "quorum_unmet" | "index_building" | "InternalServerError"
             );
             let now_ms = || self.clock.now().monotonic_ms;
-            let unlogged = match is_bursty_error {
-                true if should_log => self.failure_log_throttle.should_log(now_ms()),
-                _ => Some(0),
+            let unlogged = if is_bursty_error && should_log {
+                self.failure_log_throttle.should_log(now_ms())
+            } else {
+                Some(0)
             };
             let should_log = should_log && code != OVERLOADED_CODE;
             if let (true, Some(unlogged)) = (should_log, unlogged) {

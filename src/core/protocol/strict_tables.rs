@@ -206,8 +206,8 @@ impl StrictTables {
                     let message = Box::new(message);
                     io.send(to, Message::Strict { id, message });
                 }
-                GroupEffect::Store { job, client_request_id } => {
-                    io.store(Job::Strict(job), StoreRequest::Strict(client_request_id));
+                GroupEffect::Store { job, request } => {
+                    io.store(Job::Strict(job), StoreRequest::Strict(request));
                 }
                 GroupEffect::RunOperation { job, run } => {
                     let immediate_result = operations::submit(io, job, *run);

@@ -343,7 +343,7 @@ impl GroupContext {
     /// Submits a store request, and returns its job id.
     pub fn submit_to_store(&mut self, request: StrictStoreRequest, job: Job) -> u64 {
         let job = self.register_job(job);
-        self.effects.push(Effect::Store { job, client_request_id: request });
+        self.effects.push(Effect::Store { job, request });
         job
     }
 

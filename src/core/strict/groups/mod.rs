@@ -135,7 +135,7 @@ pub enum Effect {
     /// carries the traffic of all Raft groups.
     Send { to: NodeId, message: Message },
     /// Submit a store request, and return its reply with this job id.
-    Store { job: u64, client_request_id: StrictStoreRequest },
+    Store { job: u64, request: StrictStoreRequest },
     /// Run an operation in the table's data type module, and return its result with this job id.
     RunOperation { job: u64, run: Box<OperationCall> },
     /// Send a response to a client.

@@ -332,9 +332,7 @@ impl TestCluster {
                     if self.mutator.is_some()
                         && !(0..self.config.nodes).any(|index| node_id(index) == to) => {}
                 Effect::Send { to, message } => self.send(node, to.0 as usize - 1, &message),
-                Effect::Store { job, client_request_id } => {
-                    self.submit_store_request(node, job, client_request_id)
-                }
+                Effect::Store { job, request } => self.submit_store_request(node, job, request),
                 Effect::RunOperation { job, run } => {
                     let delay_ms = self.rng.below(5);
                     let output = if self.mutator.is_some() {
