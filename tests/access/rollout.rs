@@ -208,7 +208,7 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
         // logging is asynchronous.
         wait_until("the rejection is logged", || node.log_text().contains("code=\"revoked\""));
         let log = node.log_text();
-        let mut lines = log.lines().filter(|line| line.contains("a client is refused"));
+        let mut lines = log.lines().filter(|line| line.contains("client request rejected"));
         let line = lines.find(|line| line.contains("revoked"));
         assert!(line.is_some_and(|line| line.contains("(\"old\")")), "{line:?}");
         assert_eq!(lines.filter(|line| line.contains("revoked")).count(), 0);

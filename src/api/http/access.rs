@@ -527,7 +527,7 @@ impl Caller<'_> {
                 by = %self, from = self.remote_address(&request.headers), code = reason.0,
                 missing = reason.1.as_deref(), method = %request.method,
                 path = path::truncate(request.uri.path()), id = id.to_str().unwrap_or("?"), unlogged,
-                "a client is refused"
+                "client request rejected"
             );
         }
     }

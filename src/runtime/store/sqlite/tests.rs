@@ -122,10 +122,10 @@ fn corrupt_row_is_an_error_and_does_not_affect_other_rows() {
         submit_async(&store, update(0, "a", blind_write("x", 1), vec![NodeId(2)]));
     let intact_row_reply = submit_async(&store, update(0, "b", blind_write("four", 1), vec![]));
     drop(write_lock);
-    assert!(first.recv().expect("answered").is_ok());
-    let rejected_result = corrupt_row_reply.recv().expect("answered");
+    assert!(first.recv().expect("a reply").is_ok());
+    let rejected_result = corrupt_row_reply.recv().expect("a reply");
     assert!(matches!(rejected_result, Err(StoreError::Corrupt(_))));
-    assert!(intact_row_reply.recv().expect("answered").is_ok());
+    assert!(intact_row_reply.recv().expect("a reply").is_ok());
     assert_eq!(values(&*store, 0, "b"), ["four", "two"]);
     assert_eq!(list_hints(&*store, NodeId(2), 9), []);
     assert!(store.stats().corrupt_rows >= 2);
@@ -154,9 +154,9 @@ fn sqlite_error_fails_only_the_affected_write() {
     let later_write = submit_async(&store, update(0, "b", blind_write("3", 1), vec![target]));
     drop(write_lock);
     for successful_write in [first, earlier_write, later_write] {
-        assert!(successful_write.recv().expect("answered").is_ok());
+        assert!(successful_write.recv().expect("a reply").is_ok());
     }
-    let rejected_result = failing_write.recv().expect("answered");
+    let rejected_result = failing_write.recv().expect("a reply");
     assert!(matches!(rejected_result, Err(StoreError::Io(_))), "{rejected_result:?}");
     assert_eq!(values(&*store, 0, "a"), ["1", "2"]);
     assert_eq!(values(&*store, 0, "b"), ["3"]);
@@ -226,7 +226,7 @@ fn full_write_queue_rejects_immediately() {
     assert_eq!(read(&*store, 0, "a"), Ok(None), "reads still work");
     drop(write_lock);
     for pending in [first, second, third] {
-        assert!(pending.recv().expect("answered").is_ok());
+        assert!(pending.recv().expect("a reply").is_ok());
     }
     assert_eq!(values(&*store, 0, "a"), ["1", "2", "3"]);
     let stats = store.stats();
@@ -520,7 +520,7 @@ fn commit_failure_makes_file_read_only_and_invokes_callback() {
     assert!(!Writer::new(ctx, &connection).run(), "the writer reports a fatal error");
     assert!(matches!(failures.try_recv(), Ok(StoreError::Io(_))));
     for _ in 0..2 {
-        let reply = receiver.recv().expect("answered");
+        let reply = receiver.recv().expect("a reply");
         assert!(matches!(reply, Err(StoreError::Io(_))), "{reply:?}");
     }
     assert_eq!(store.stats().commits, 1, "the failed commit is not counted");

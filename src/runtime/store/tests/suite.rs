@@ -309,7 +309,7 @@ fn writes_apply_in_submission_order(store: &impl TestStore) {
         );
     }
     for number in 1..=50 {
-        let MutationOutcome::Written(applied_write) = receiver.recv().expect("answered") else {
+        let MutationOutcome::Written(applied_write) = receiver.recv().expect("a reply") else {
             panic!("not written");
         };
         assert_eq!(applied_write.dot.counter, number);
@@ -368,7 +368,7 @@ fn writes_see_earlier_writes_in_batch(store: &impl TestStore) {
         );
     }
     let outcomes: Vec<MutationOutcome> =
-        (0..3).map(|_| receiver.recv().expect("answered")).collect();
+        (0..3).map(|_| receiver.recv().expect("a reply")).collect();
     assert!(matches!(outcomes[0], MutationOutcome::Written(_)));
     assert!(matches!(&outcomes[1], MutationOutcome::Conflict(row) if row.set.len() == 1));
     assert!(
@@ -460,7 +460,7 @@ fn check_reentrant_submit(store: Arc<impl TestStore>) {
                 .submit(read, Box::new(move |reply| sender.send(reply).expect("the test waits")));
         }),
     );
-    let reply = receiver.recv().expect("answered");
+    let reply = receiver.recv().expect("a reply");
     assert!(matches!(reply, Ok(StoreReply::Row(Some(_)))));
 }
 

@@ -151,10 +151,10 @@ fn readers_see_acknowledged_writes_during_indexing() {
                             let first = submit_async(store, request.clone());
                             let second = submit_async(store, request);
                             assert!(matches!(
-                                first.recv().expect("answered"),
+                                first.recv().expect("a reply"),
                                 Ok(StoreReply::Row(Some(_)))
                             ));
-                            second.recv().expect("answered")
+                            second.recv().expect("a reply")
                         }
                         _ => {
                             let request = StoreRequest::ReadMany {

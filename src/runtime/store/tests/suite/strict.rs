@@ -425,7 +425,7 @@ pub fn deferred_commits_are_acknowledged(store: &impl TestStore) {
         }
     }
     for _ in 0..80 {
-        let reply = receiver.recv().expect("answered");
+        let reply = receiver.recv().expect("a reply");
         assert_eq!(reply, Ok(StoreReply::Strict(StrictStoreReply::Done)));
     }
     let items: BTreeMap<u32, Option<Bytes>> =
