@@ -220,7 +220,7 @@ impl stateright::Model for ReplicationModel {
                 state.invariants().contexts_are_exact
             }),
             Property::always(HINTS_COVER_PRIMARIES, |_, state: &ModelState| {
-                state.crashed
+                state.has_crashed
                     || (0..state.ghost_history.writes.len())
                         .all(|write| state.will_reach_all_primaries(write))
             }),
