@@ -17,7 +17,7 @@ use crate::derived::{Derivation, KeyPrefix};
 use crate::groups::Event;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, ItemAfterChange, RangeScan,
-    Request, RequestAttempt, RequestKind, Response, ScanProjection as Projection, StrictRequestId,
+    Request, RequestAttempt, RequestKind, Response, ScanProjection, StrictRequestId,
 };
 use crate::tests::{assert_bug_detected, seeded_tests};
 use crate::transactions::{Transaction, TransactionPart};
@@ -92,10 +92,10 @@ fn send(
         digest: 1,
         ..RequestAttempt::WITHOUT_ID
     };
-    let kind = Arc::new(Request { partition, key, kind, attempt });
+    let request = Arc::new(Request { partition, key, kind, attempt });
     cluster.step(0, Event::SetDerivations(vec![derivation()]));
     let timeout_ms = 2_000;
-    cluster.step(0, Event::Client { client_request_id, request: kind, timeout_ms });
+    cluster.step(0, Event::Client { client_request_id, request, timeout_ms });
     client_request_id
 }
 
@@ -124,7 +124,7 @@ fn scan_range(
         reverse: false,
         limit: 100,
         max_bytes: 10_000,
-        projection: Projection::Values,
+        projection: ScanProjection::Values,
         background: false,
     };
     match call_partition(cluster, partition, RequestKind::Scan(scan)) {

@@ -23,8 +23,8 @@ use crate::groups::{Effect, Event, MemberReply, Message};
 use crate::raft;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, RangeScan, RangeScanPage,
-    Rejection, Request, RequestAttempt, RequestKind, Response, ScanProjection as Projection,
-    StrictRequestId, Version, WriteOutcome,
+    Rejection, Request, RequestAttempt, RequestKind, Response, ScanProjection, StrictRequestId,
+    Version, WriteOutcome,
 };
 use crate::tests::seeded_tests;
 use crate::transactions::{
@@ -160,7 +160,7 @@ fn random_request(rng: &mut Rng) -> Request {
             reverse: is_read,
             limit: 3,
             max_bytes: 1_000,
-            projection: Projection::Values,
+            projection: ScanProjection::Values,
             background: false,
         }),
         2 => RequestKind::ReadChanges(query),

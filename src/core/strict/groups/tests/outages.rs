@@ -80,13 +80,13 @@ pub fn call_with_key(
     (request_id, is_first): (StrictRequestId, bool),
 ) -> Response {
     let client_request_id = cluster.rng.next_u64();
-    let kind = Request {
+    let request = Request {
         partition: Partition(0),
         key: key.clone(),
         kind: kind.clone(),
         attempt: RequestAttempt { request_id, digest: 1, sent_us: 0, is_first },
     };
-    let event = Event::Client { client_request_id, request: Arc::new(kind), timeout_ms };
+    let event = Event::Client { client_request_id, request: Arc::new(request), timeout_ms };
     cluster.step(node, event);
     let until_ms = cluster.now_ms + timeout_ms + 100;
     while cluster.now_ms < until_ms {

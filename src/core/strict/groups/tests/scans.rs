@@ -40,7 +40,7 @@ fn send(
     attempt: (StrictRequestId, bool),
 ) -> u64 {
     let client_request_id = 1 + cluster.rng.next_u64() / 2;
-    let kind = Arc::new(Request {
+    let request = Arc::new(Request {
         partition: Partition(partition),
         key: key.clone(),
         kind,
@@ -54,7 +54,7 @@ fn send(
     let timeout_ms = 2_000;
     let node = cluster.rng.below(cluster.config.nodes as u64) as usize;
     if cluster.is_up(node) {
-        let event = Event::Client { client_request_id, request: kind, timeout_ms };
+        let event = Event::Client { client_request_id, request, timeout_ms };
         cluster.step(node, event);
     }
     client_request_id

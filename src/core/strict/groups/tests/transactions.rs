@@ -20,8 +20,8 @@ use crate::derived::{Derivation, KeyPrefix};
 use crate::groups::Event;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, ItemAfterChange, RangeScan,
-    Rejection, Request, RequestAttempt, RequestKind, Response, ScanProjection as ScanContents,
-    StrictRequestId, Version,
+    Rejection, Request, RequestAttempt, RequestKind, Response, ScanProjection, StrictRequestId,
+    Version,
 };
 use crate::tests::{assert_bug_detected, seeded_tests};
 use crate::transactions::{
@@ -215,7 +215,7 @@ impl Bank {
                 reverse: false,
                 limit: 100,
                 max_bytes: 10_000,
-                projection: ScanContents::Values,
+                projection: ScanProjection::Values,
                 background: false,
             });
             return self.new_request(
