@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::derived::ActiveDerivation;
 use crate::request::{Item, StrictRequestId, Version, WriteOutcome};
+use crate::well_formed::in_range;
 
 /// A Raft log index. The first entry has index 1.
 pub type Index = u64;
@@ -82,6 +83,22 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Returns true if the entry's numbers and membership are within bounds.
+    pub(crate) fn is_well_formed(&self) -> bool {
+        in_range(&[self.index, self.term])
+            && match &self.command {
+                Command::SetMembership(members) => members.is_well_formed(),
+                Command::BumpVersions { offset } => in_range(&[*offset]),
+                Command::Noop
+                | Command::Write(_)
+                | Command::ExpireResponses { .. }
+                | Command::TrackChanges(_)
+                | Command::WriteBatch(_)
+                | Command::DropTable(_)
+                | Command::SetDerivation(_) => true,
+            }
+    }
+
     /// Returns the earliest expiry time of the items that the entry writes, or `None` if none has a
     /// TTL.
     pub fn earliest_expiry_us(&self) -> Option<u64> {

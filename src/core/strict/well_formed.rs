@@ -10,7 +10,7 @@
 use serde::{Deserialize, Deserializer};
 
 use crate::derived::IndexTask;
-use crate::entry::{Command, Entry, Membership};
+use crate::entry::Membership;
 use crate::request::{RequestKind, Response};
 use crate::storage::GroupState;
 use crate::transactions::{REQUEST_IDS_PER_ATTEMPT, StatusRequester, TransactionStep};
@@ -42,27 +42,10 @@ pub(crate) fn in_range(numbers: &[u64]) -> bool {
 }
 
 impl Membership {
-    fn is_well_formed(&self) -> bool {
+    /// Returns true if no list of members exceeds [`MAX_MEMBERS`].
+    pub(crate) fn is_well_formed(&self) -> bool {
         let lists = [&self.voters, &self.outgoing_voters, &self.learners, &self.witnesses];
         lists.iter().all(|list| list.len() <= MAX_MEMBERS)
-    }
-}
-
-impl Entry {
-    /// Returns true if the entry's numbers and membership are within bounds.
-    pub(crate) fn is_well_formed(&self) -> bool {
-        in_range(&[self.index, self.term])
-            && match &self.command {
-                Command::SetMembership(members) => members.is_well_formed(),
-                Command::BumpVersions { offset } => in_range(&[*offset]),
-                Command::Noop
-                | Command::Write(_)
-                | Command::ExpireResponses { .. }
-                | Command::TrackChanges(_)
-                | Command::WriteBatch(_)
-                | Command::DropTable(_)
-                | Command::SetDerivation(_) => true,
-            }
     }
 }
 

@@ -263,7 +263,7 @@ impl RaftGroup {
                     ctx.known_derivations.remove(&table_drop.table);
                     ctx.purges.add(self.core.id);
                 }
-                _ => {}
+                Command::Noop | Command::TrackChanges(_) | Command::SetDerivation(_) => {}
             }
         }
         self.core.overlay.commit(&entries);

@@ -29,7 +29,7 @@
 //! and the node's `GroupContext` as arguments; see `features/outbox.rs`. Request handling,
 //! transactions and most membership code are methods of `RaftGroup` and [`RaftGroups`].
 //!
-//! A new kind of log entry needs the crate's `entry.rs`, `well_formed.rs` and `apply.rs`, and the
+//! A new kind of log entry needs the crate's `entry.rs`, `apply.rs` and `groups/group.rs`, and the
 //! feature that proposes it. A new check before client writes needs `evaluate.rs`, a rejection in
 //! `request.rs`, and its inputs in `evaluation_context` in `requests/mod.rs`.
 //!
