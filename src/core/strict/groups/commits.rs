@@ -14,7 +14,7 @@ use kinfold_causality::id::Partition;
 use super::context::{GroupContext, Job, PendingCommit};
 use super::group_core::GroupCore;
 use crate::entry::Entry;
-use crate::storage::{Commit, StorageError, StrictStoreRequest};
+use crate::storage::{Commit, HardState, StorageError, StrictStoreRequest};
 
 /// The delay before failed store commits are retried, in milliseconds. A full disk does not recover
 /// faster, and the other members continue meanwhile.
@@ -31,6 +31,8 @@ pub(crate) struct CommitPipeline {
     error: Option<StorageError>,
     /// The first failed commit and all later ones, by sequence number.
     retry_queue: BTreeMap<u64, Box<PendingCommit>>,
+    /// The store changes accumulated while handling the current event.
+    pending_commit: Option<Box<PendingCommit>>,
 }
 
 impl CommitPipeline {
@@ -41,7 +43,7 @@ impl CommitPipeline {
     }
 
     /// Submits a commit, or queues it behind failed commits.
-    pub fn submit(&mut self, ctx: &mut GroupContext, mut batch: Box<PendingCommit>) {
+    fn submit(&mut self, ctx: &mut GroupContext, mut batch: Box<PendingCommit>) {
         self.last_sequence += 1;
         batch.commit.sequence = self.last_sequence;
         if self.retry_ms.is_some() {
@@ -112,6 +114,54 @@ impl CommitPipeline {
     pub fn is_idle(&self) -> bool {
         self.in_flight == 0 && self.retry_queue.is_empty()
     }
+
+    /// Adds Raft's hard state and new log entries to the pending store commit.
+    pub fn queue_raft_write(
+        &mut self,
+        core: &GroupCore,
+        ctx: &mut GroupContext,
+        write_id: u64,
+        hard_state: Option<HardState>,
+        append: Vec<Arc<Entry>>,
+    ) {
+        if !self.pending_commit.as_ref().is_none_or(|batch| batch.can_append(&append)) {
+            self.flush(core, ctx);
+        }
+        let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(core.id));
+        batch.commit.hard_state = hard_state.or(batch.commit.hard_state);
+        batch.commit.append.extend(append);
+        batch.commit.can_defer_sync = false;
+        batch.raft_write_id = Some(write_id);
+    }
+
+    /// Submits the pending store commit, and makes `batch` the pending one.
+    pub fn start_commit(
+        &mut self,
+        core: &GroupCore,
+        ctx: &mut GroupContext,
+        batch: Box<PendingCommit>,
+    ) {
+        self.flush(core, ctx);
+        self.pending_commit = Some(batch);
+    }
+
+    /// Adds committed entries to the pending store commit.
+    pub fn queue_for_apply(&mut self, group: Partition, entries: Vec<Arc<Entry>>) {
+        if !entries.is_empty() {
+            let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(group));
+            batch.commit.apply.extend(entries);
+        }
+    }
+
+    /// Submits the store changes accumulated for the current event, or queues the changes behind
+    /// failed commits.
+    pub fn flush(&mut self, core: &GroupCore, ctx: &mut GroupContext) {
+        let Some(mut batch) = self.pending_commit.take() else {
+            return;
+        };
+        batch.commit.compact_before = core.raft.compaction_index();
+        self.submit(ctx, batch);
+    }
 }
 
 impl PendingCommit {
@@ -135,7 +185,7 @@ impl PendingCommit {
 
     /// Returns true if the entries directly follow those in this commit. Otherwise they overwrite a
     /// log suffix and need a separate commit.
-    pub fn can_append(&self, append: &[Arc<Entry>]) -> bool {
+    fn can_append(&self, append: &[Arc<Entry>]) -> bool {
         match (self.commit.append.last(), append.first()) {
             (Some(last), Some(first)) => first.index == last.index + 1,
             _ => true,

@@ -11,23 +11,22 @@ use kinfold_causality::pending::PendingMap;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 
+use super::features::coordinators::InternalQueues;
 use super::features::drop_table::PurgeScheduler;
 use super::features::expiry::ExpirySweep;
 use super::features::intents::InternalRequest;
 use super::membership::bootstrap::{self, BootstrapDecision};
-use super::membership::snapshot::MAX_CONCURRENT_SNAPSHOTS;
-use super::messages::SnapshotMessage;
+use super::membership::snapshot::SnapshotSlots;
+use super::messages::{MemberReply, SnapshotMessage};
 use super::requests::operations::{LoadedRequest, OperationCall};
 use super::requests::read_index::{ReadIndexBatcher, TermChangeCounter};
 use super::requests::response_queue::ReadRound;
-use super::requests::router::RequestOrigin;
-use super::{ControlMessage, Effect, ForwardedRequest, MemberReply, Message};
+use super::{ControlMessage, Effect, ForwardedRequest, Message};
 use crate::derived::Derivation;
 use crate::entry::{DedupRecord, Index, Member};
 use crate::raft;
 use crate::request::{self, Item, Request, RequestKind, Response, StrictRequestId, Version};
 use crate::storage::{Commit, StorageError, StrictStoreReply, StrictStoreRequest};
-use crate::transactions::{TransactionAttempt, TransactionRecord};
 
 /// How many forwarded requests a node remembers to detect network duplicates. Duplicates arrive
 /// within milliseconds, and this covers at least a second.
@@ -242,7 +241,7 @@ pub(crate) struct GroupContext {
     /// The nodes that the failure detector suspects.
     pub down_nodes: BTreeSet<NodeId>,
     /// The groups that hold one of this node's snapshot transfer slots.
-    pub active_snapshots: BTreeSet<Partition>,
+    pub snapshot_slots: SnapshotSlots,
     /// The groups that this node has left and has yet to remove from memory.
     pub left_groups: Vec<Partition>,
     /// When any local group last committed a write.
@@ -258,13 +257,7 @@ pub(crate) struct GroupContext {
     forwarded_bytes: Arc<AtomicUsize>,
     /// The earliest time at which another store failure is logged.
     next_store_error_log_ms: u64,
-    /// The requests from one Raft group to another that were queued while handling the current
-    /// event, as job id, request and timeout.
-    pub internal_requests: Vec<(u64, Arc<Request>, u64)>,
-    /// The queued responses for local groups and transaction coordinators.
-    pub internal_responses: Vec<(RequestOrigin, Response)>,
-    /// Committed transactions with unresolved intents, whose coordinators appear to have failed.
-    pub abandoned_transactions: Vec<(TransactionAttempt, TransactionRecord)>,
+    pub internal: InternalQueues,
 }
 
 impl GroupContext {
@@ -289,7 +282,7 @@ impl GroupContext {
             expiry_sweep: ExpirySweep::default(),
             purges: PurgeScheduler::default(),
             down_nodes: BTreeSet::new(),
-            active_snapshots: BTreeSet::new(),
+            snapshot_slots: SnapshotSlots::default(),
             left_groups: Vec::new(),
             last_write_ms: None,
             is_stopping: false,
@@ -298,9 +291,7 @@ impl GroupContext {
             seen_rpc_order: VecDeque::new(),
             forwarded_bytes: Arc::default(),
             next_store_error_log_ms: 0,
-            internal_requests: Vec::new(),
-            internal_responses: Vec::new(),
-            abandoned_transactions: Vec::new(),
+            internal: InternalQueues::default(),
         }
     }
 
@@ -329,7 +320,7 @@ impl GroupContext {
             self.jobs.remove(&job_id);
         }
         self.deadlines.clear();
-        self.active_snapshots.clear();
+        self.snapshot_slots = SnapshotSlots::default();
         self.left_groups.clear();
         self.read_index = ReadIndexBatcher::new((self.rng)());
         self.expiry_sweep = ExpirySweep::default();
@@ -357,7 +348,7 @@ impl GroupContext {
     /// Queues a request to another group's leader, and registers the job that handles the response.
     pub fn send_internal_request(&mut self, purpose: Job, request: Request, timeout_ms: u64) {
         let job = self.register_job(purpose);
-        self.internal_requests.push((job, Arc::new(request), timeout_ms));
+        self.internal.push_request(job, request, timeout_ms);
     }
 
     /// Returns the id of the most recently registered job.
@@ -401,17 +392,6 @@ impl GroupContext {
     /// Acknowledges a peer's ReadIndex probe.
     pub fn acknowledge_probe(&mut self, to: NodeId, probe_id: u64) {
         self.message_to(to).read_index.acked_probe_id = probe_id;
-    }
-
-    /// Acquires or keeps a snapshot transfer slot for the group. Returns false if all slots are
-    /// taken.
-    pub fn try_acquire_snapshot_slot(&mut self, group: Partition) -> bool {
-        let has_slot = self.active_snapshots.len() < MAX_CONCURRENT_SNAPSHOTS
-            || self.active_snapshots.contains(&group);
-        if has_slot {
-            self.active_snapshots.insert(group);
-        }
-        has_slot
     }
 
     pub fn send_bootstrap_messages(&mut self, messages: bootstrap::OutgoingMessages) {

@@ -1,12 +1,15 @@
 //! The local member of one Raft group: executes the actions of the Raft state machine.
+//!
+//! The submodules dispatch events to the features. Features cannot access the private fields.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
+mod features;
+mod replica;
+mod requests;
+
 use std::sync::Arc;
 
-use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::id::{NodeId, Partition};
 
-use super::MemberReply;
 use super::commits::CommitPipeline;
 use super::context::{GroupContext, Job, PendingCommit};
 use super::features::audit::PageComparison;
@@ -15,15 +18,16 @@ use super::features::drop_table::GroupPurge;
 use super::features::expiry::LeaseTracker;
 use super::features::intents::IntentTracker;
 use super::features::outbox::OutboxDelivery;
-use super::features::single_group::TransactionReads;
+use super::features::single_group::SingleGroupTransactions;
 use super::group_core::GroupCore;
-use super::membership::row_repair::RowRepair;
-use super::membership::snapshot::SnapshotTransfer;
-use super::messages::SnapshotMessage;
+use super::membership::row_repair::RowRepairer;
+use super::membership::snapshot::SnapshotReceiver;
+use super::messages::{MemberReply, SnapshotMessage};
 use super::requests::dedup::DedupUsage;
-use super::requests::operations::LoadedRequest;
+use super::requests::operations::OperationQueues;
 use super::requests::overlay::WriteOverlay;
-use super::requests::read_index::{LeadershipAck, TermChangeCount};
+use super::requests::proposer::Proposer;
+use super::requests::read_index::{GroupReadIndex, TermChangeCount};
 use super::requests::response_queue::{PendingResponse, ResponseQueue};
 use crate::entry::{Command, Entry, Member, Membership, Term};
 use crate::raft::{self, Action, Raft};
@@ -39,37 +43,26 @@ const RECENT_USE_WINDOW_MS: u64 = 5 * 60 * 1_000;
 pub(crate) struct RaftGroup {
     pub core: GroupCore,
     pub dedup_usage: DedupUsage,
-    pub last_used_ms: u64,
+    last_used_ms: u64,
     /// When a request last timed out while waiting for a leader.
-    pub last_leaderless_ms: Option<u64>,
-    /// The follower acknowledgement that lets this leader use batched ReadIndex.
-    pub leadership_ack: Option<LeadershipAck>,
+    last_leaderless_ms: Option<u64>,
     /// The last term of this member that is included in the node's term change counter.
     last_counted_term: Term,
-    pub leases: LeaseTracker,
-    /// The items with an operation running in a module, each with its queued operations.
-    pub operation_queues: BTreeMap<ItemKey, VecDeque<LoadedRequest>>,
+    leases: LeaseTracker,
     /// The deadline that is registered for this group in the shared timer set.
     deadline_ms: Option<u64>,
-    /// The store changes accumulated while handling the current event.
-    pub pending_commit: Option<Box<PendingCommit>>,
-    pub commits: CommitPipeline,
-    /// The incoming snapshot transfer, or `None` if this replica has full state.
-    pub snapshot: Option<Box<SnapshotTransfer>>,
-    /// The state of repairing corrupt rows, if any were found.
-    pub row_repair: Option<Box<RowRepair>>,
+    commits: CommitPipeline,
     /// The page comparison in progress, if the replica audit is checking this group.
     pub audit_comparison: Option<Box<PageComparison>>,
-    /// When this member last transferred leadership because of a row that it cannot repair.
-    pub last_corruption_transfer_ms: Option<u64>,
-    /// True if this member is leaving the group and must send no more messages.
-    pub is_leaving: bool,
-    pub intents: IntentTracker,
-    /// The single-group transactions whose items are being read, by the job id of their first read.
-    pub transaction_reads: BTreeMap<u64, TransactionReads>,
+    read_index: GroupReadIndex,
+    operations: OperationQueues,
+    transactions: SingleGroupTransactions,
+    row_repair: RowRepairer,
+    snapshot: SnapshotReceiver,
+    intents: IntentTracker,
     pub purge: GroupPurge,
-    pub derivations: PendingDerivations,
-    pub outbox: OutboxDelivery,
+    derivations: PendingDerivations,
+    outbox: OutboxDelivery,
 }
 
 impl RaftGroup {
@@ -101,21 +94,17 @@ impl RaftGroup {
             dedup_usage: DedupUsage::from_horizon(stored.dedup_horizon_us),
             last_used_ms: ctx.now_ms(),
             last_leaderless_ms: None,
-            leadership_ack: None,
             last_counted_term: stored.hard_state.term,
             leases: LeaseTracker::default(),
-            operation_queues: BTreeMap::new(),
             deadline_ms: None,
-            pending_commit: None,
             commits: CommitPipeline::starting_after(ctx.last_job()),
-            snapshot: (stored.missing.clone())
-                .map(|missing| SnapshotTransfer::new(missing, stored.applied.0)),
-            row_repair: None,
             audit_comparison: None,
-            last_corruption_transfer_ms: None,
-            is_leaving: false,
+            read_index: GroupReadIndex::default(),
+            operations: OperationQueues::default(),
+            transactions: SingleGroupTransactions::default(),
+            row_repair: RowRepairer::default(),
+            snapshot: SnapshotReceiver::new(stored),
             intents: IntentTracker::default(),
-            transaction_reads: BTreeMap::new(),
             purge: GroupPurge::default(),
             derivations: PendingDerivations::default(),
             outbox: OutboxDelivery::default(),
@@ -142,6 +131,26 @@ impl RaftGroup {
             dropped_tables: DroppedTables::default(),
             derivations: Default::default(),
         }
+    }
+
+    /// Returns when this member last received a request or a message.
+    pub fn last_used_ms(&self) -> u64 {
+        self.last_used_ms
+    }
+
+    /// Returns when a request last timed out while waiting for a leader, if any has.
+    pub fn last_leaderless_ms(&self) -> Option<u64> {
+        self.last_leaderless_ms
+    }
+
+    /// Returns true if the group has no store commit in flight or awaiting a retry.
+    pub fn is_store_idle(&self) -> bool {
+        self.commits.is_idle()
+    }
+
+    fn proposer(&mut self) -> Proposer<'_> {
+        let RaftGroup { core, leases, intents, derivations, purge, commits, .. } = self;
+        Proposer { core, leases, intents, derivations, purge, commits }
     }
 
     /// Runs `callback` on the Raft state machine, and executes the resulting actions.
@@ -175,22 +184,14 @@ impl RaftGroup {
             self.last_counted_term = term;
             ctx.term_changes.on_term_change();
         }
-        self.flush_commit(ctx);
+        self.commits.flush(&self.core, ctx);
         self.schedule_deadline(ctx);
     }
 
     fn execute_action(&mut self, ctx: &mut GroupContext, action: Action) {
         match action {
             Action::Persist { write_id, hard_state, append } => {
-                if !self.pending_commit.as_ref().is_none_or(|batch| batch.can_append(&append)) {
-                    self.flush_commit(ctx);
-                }
-                let batch =
-                    self.pending_commit.get_or_insert_with(|| PendingCommit::new(self.core.id));
-                batch.commit.hard_state = hard_state.or(batch.commit.hard_state);
-                batch.commit.append.extend(append);
-                batch.commit.can_defer_sync = false;
-                batch.raft_write_id = Some(write_id);
+                self.commits.queue_raft_write(&self.core, ctx, write_id, hard_state, append)
             }
             Action::Send { to, message } => ctx.send_raft(to.node, self.core.id, message),
             Action::Apply { entries } => self.apply(ctx, entries),
@@ -212,7 +213,7 @@ impl RaftGroup {
             }
             // A leader without full state cannot send a snapshot. Transfer leadership without
             // waiting for the term's first commit, which may depend on the lagging follower.
-            Action::NeedsSnapshot { .. } if self.snapshot.is_some() => {
+            Action::NeedsSnapshot { .. } if self.snapshot.is_active() => {
                 self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
             }
             Action::NeedsSnapshot { member } => {
@@ -235,9 +236,7 @@ impl RaftGroup {
             if let Some(audit_comparison) = &mut self.audit_comparison {
                 audit_comparison.on_committed(entry);
             }
-            if let Some(row_repair) = &mut self.row_repair {
-                row_repair.on_committed(&entry.command);
-            }
+            self.row_repair.on_committed(&entry.command);
             self.core.state.apply(entry, None);
             // Update the volatile state that depends on the entry: caches and scheduled work.
             match &entry.command {
@@ -267,27 +266,15 @@ impl RaftGroup {
             }
         }
         self.core.overlay.commit(&entries);
-        let is_witness = self.snapshot.is_some() && self.is_witness() == Some(true);
-        let entries_to_apply = match &mut self.snapshot {
-            Some(snapshot) => snapshot.buffer_entries(entries, is_witness),
-            None => entries,
-        };
-        self.queue_for_apply(entries_to_apply);
+        let entries_to_apply = self.snapshot.on_committed(&self.core, entries);
+        self.commits.queue_for_apply(self.core.id, entries_to_apply);
         let mut released_responses = Vec::new();
         self.core.responses.on_committed(self.core.commit_index, &mut released_responses);
         send_responses(ctx, released_responses);
         self.resume_parked(ctx);
     }
 
-    /// Adds committed entries to the pending store commit.
-    pub fn queue_for_apply(&mut self, entries: Vec<Arc<Entry>>) {
-        if !entries.is_empty() {
-            let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(self.core.id));
-            batch.commit.apply.extend(entries);
-        }
-    }
-
-    pub fn on_became_leader(&mut self, ctx: &mut GroupContext) {
+    fn on_became_leader(&mut self, ctx: &mut GroupContext) {
         ctx.needs_membership_check = true;
         if !self.has_full_state() {
             // Transfer leadership: a leader that lacks some of the group's items cannot serve
@@ -295,7 +282,7 @@ impl RaftGroup {
             return self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);
         }
         self.core.epoch += 1;
-        self.leadership_ack = None;
+        self.read_index = GroupReadIndex::default();
         self.purge.reset();
         self.outbox = OutboxDelivery::default();
         // Scan the outbox of global index updates only if the group has history or index
@@ -339,7 +326,7 @@ impl RaftGroup {
                 MemberReply::NotLeader { leader, may_have_applied: pending_response.is_logged };
             ctx.reply(pending_response.sender, reply);
         }
-        self.redirect_repair_waiters(ctx, leader);
+        self.row_repair.redirect_waiters(ctx, leader);
         if leader.is_some() {
             // Redirect the waiting requests to the new leader, even if the failure detector
             // suspects its node: the leader has just sent a message.
@@ -355,7 +342,7 @@ impl RaftGroup {
         self.deadline_ms = self.deadline_ms.filter(|scheduled_ms| *scheduled_ms != due_ms);
         self.commits.retry(ctx);
         self.time_out_parked(ctx);
-        self.tick_intents(ctx);
+        self.intents.tick(&self.core, ctx);
         self.outbox.tick(&mut self.core, ctx);
         self.advance_snapshot(ctx);
         self.advance_row_repair(ctx);
@@ -365,16 +352,11 @@ impl RaftGroup {
     /// Registers the group's earliest deadline. An earlier registration is kept, because a
     /// premature wakeup is cheap.
     fn schedule_deadline(&mut self, ctx: &mut GroupContext) {
-        let retry_ms = self.commits.due_ms();
-        let snapshot = self.snapshot.as_ref();
-        let snapshot_ms = snapshot.and_then(|snapshot| snapshot.due_ms());
-        let repair_ms = self.row_repair.as_ref().and_then(|row_repair| row_repair.due_ms());
-        let raft_ms = self.core.raft.next_deadline_ms();
         let deadlines = [
-            raft_ms,
-            retry_ms,
-            snapshot_ms,
-            repair_ms,
+            self.core.raft.next_deadline_ms(),
+            self.commits.due_ms(),
+            self.snapshot.due_ms(),
+            self.row_repair.due_ms(),
             self.intents.due_ms(),
             self.outbox.due_ms(),
         ];
@@ -398,22 +380,17 @@ impl RaftGroup {
         message: raft::Message,
         term_changes: TermChangeCount,
     ) {
-        if self.is_leaving {
+        if self.is_leaving() {
             return;
         }
         self.last_used_ms = ctx.now_ms();
         let acknowledged_term = message.acknowledged_term();
         self.core.raft.on_message(ctx.now_ms(), from, message, &mut self.core.actions);
         if acknowledged_term == Some(self.core.raft.hard_state().term) && term_changes != 0 {
-            self.record_leadership_ack(ctx, from, term_changes);
+            self.read_index.record_leadership_ack(ctx, from, term_changes);
         }
         self.advance_snapshot(ctx);
         self.execute_actions(ctx);
-    }
-
-    /// Returns the nodes of all members.
-    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.core.raft.members().all().map(|member| member.node)
     }
 
     /// Reports a suspected node to Raft. An idle group ignores the failure of its leader until the
@@ -426,16 +403,6 @@ impl RaftGroup {
                 raft.on_node_down(now_ms, node, actions);
             });
         }
-    }
-
-    /// Submits the store changes accumulated for the current event, or queues the changes behind
-    /// failed commits.
-    pub fn flush_commit(&mut self, ctx: &mut GroupContext) {
-        let Some(mut batch) = self.pending_commit.take() else {
-            return;
-        };
-        batch.commit.compact_before = self.core.raft.compaction_index();
-        self.commits.submit(ctx, batch);
     }
 
     /// Handles the completion or failure of a store commit.
@@ -470,7 +437,12 @@ impl RaftGroup {
             self.core.raft.on_persisted(ctx.now_ms(), write_id, &mut self.core.actions);
         }
         if batch.commit.snapshot_update.is_some() {
-            self.on_snapshot_update_stored(ctx, batch.snapshot_step_id);
+            let step_id = batch.snapshot_step_id;
+            let is_complete =
+                self.with_snapshot(|snapshot, env| snapshot.on_update_stored(env, ctx, step_id));
+            if is_complete && self.core.raft.can_serve() {
+                self.on_became_leader(ctx);
+            }
         }
         self.execute_actions(ctx);
     }
@@ -480,33 +452,5 @@ impl RaftGroup {
 pub(super) fn send_responses(ctx: &mut GroupContext, released_responses: Vec<PendingResponse>) {
     for pending_response in released_responses {
         ctx.respond(pending_response.sender, pending_response.response);
-    }
-}
-
-/// A borrowed view of a node's groups, for background tasks that visit dormant groups too.
-pub(crate) struct LocalGroups<'a> {
-    pub running: &'a mut BTreeMap<Partition, RaftGroup>,
-    pub dormant: &'a mut BTreeMap<Partition, StoredGroup>,
-}
-
-impl LocalGroups<'_> {
-    /// Returns a partition's group, starting it on first use, or `None` if this node is not a member.
-    pub fn get_or_start(
-        &mut self,
-        ctx: &mut GroupContext,
-        partition: Partition,
-    ) -> Option<&mut RaftGroup> {
-        if let Some(stored) = self.dormant.remove(&partition) {
-            self.running.insert(partition, RaftGroup::new(ctx, &stored));
-        }
-        self.running.get_mut(&partition)
-    }
-
-    /// Returns this node's first group after the bound, or `None` if there is none.
-    pub fn group_after(&self, last: Bound<Partition>) -> Option<Partition> {
-        let range = (last, Bound::Unbounded);
-        let running = self.running.range(range).map(|(group, _)| *group).next();
-        let dormant = self.dormant.range(range).map(|(group, _)| *group).next();
-        running.into_iter().chain(dormant).min()
     }
 }

@@ -7,7 +7,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::context::{GroupContext, Job, PendingRequest, RequestSender};
 use super::group::send_responses;
-use super::messages::ControlMessage;
+use super::messages::{ControlMessage, MemberReply};
 use super::requests::overlay::WriteOverlay;
 use super::requests::response_queue::{PendingResponse, ReadRound, ResponseQueue};
 use crate::entry::{Command, Index, Term};
@@ -172,5 +172,58 @@ impl GroupCore {
         } else {
             RangeScanPage::new(scan, items.into_iter(), resume_after)
         }
+    }
+
+    /// Returns the nodes of all members.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.raft.members().all().map(|member| member.node)
+    }
+
+    /// Removes a parked request. Returns `None` if the request is not parked, for example because
+    /// it is being processed.
+    pub fn unpark(&mut self, sender: RequestSender) -> Option<PendingRequest> {
+        let position = self.parked_requests.iter().position(|pending| pending.sender == sender)?;
+        Some(self.parked_requests.swap_remove(position))
+    }
+
+    pub fn respond_after_next_round(
+        &mut self,
+        ctx: &mut GroupContext,
+        pending_response: PendingResponse,
+    ) {
+        let round = self.responses.next_round();
+        self.respond_after(ctx, 0, round, pending_response);
+    }
+
+    /// Redirects a request to the leader, or parks it until a leader can serve it.
+    pub fn redirect_or_park(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        let leader = self.raft.leader().map(|leader| leader.node);
+        match leader {
+            Some(node) if node == ctx.me.node => {}
+            Some(node) if !ctx.down_nodes.contains(&node) => {
+                let reply = MemberReply::NotLeader { leader, may_have_applied: false };
+                return ctx.reply(pending.sender, reply);
+            }
+            // Do not request another election: the first waiting request has already triggered one.
+            _ if !self.parked_requests.is_empty() => {}
+            Some(node) => self.raft.on_node_down(ctx.now_ms(), node, &mut self.actions),
+            None => self.request_election(ctx),
+        }
+        self.park(ctx, pending);
+    }
+
+    /// Picks the live replica to fetch from: first the leader, then each other member in turn.
+    /// Returns `None` if all are down.
+    pub fn choose_source_replica(
+        &self,
+        ctx: &GroupContext,
+        failed_attempts: usize,
+    ) -> Option<NodeId> {
+        let is_eligible = |node: &NodeId| *node != ctx.me.node && !ctx.down_nodes.contains(node);
+        let leader = self.raft.leader().map(|leader| leader.node);
+        let mut candidates: Vec<NodeId> = leader.into_iter().chain(self.nodes()).collect();
+        candidates.retain(is_eligible);
+        let count = candidates.len().max(1);
+        candidates.get(failed_attempts % count).copied()
     }
 }

@@ -17,7 +17,8 @@
 //! | `membership/` | bootstrap, placement, snapshots, repair and recovery |
 //! | `features/` | TTL, dropped tables, change feed, indexes, transactions and background checks |
 //! | `group_core` | the part of a member that features use to propose, read and respond |
-//! | `group` | one group member, which executes Raft's actions |
+//! | `group` | one group member, which executes Raft's actions and dispatches events to features |
+//! | `local_groups` | the running and dormant members of a node |
 //! | `commits` | pipelining and retry of store commits |
 //! | `clocks` | cluster time |
 //! | `store_replies` | dispatch of store replies |
@@ -26,8 +27,9 @@
 //! | `tests` | simulation of whole nodes in virtual time |
 //!
 //! A feature keeps its state in a struct with private fields, and takes the member's `GroupCore`
-//! and the node's `GroupContext` as arguments; see `features/outbox.rs`. Request handling,
-//! transactions and most membership code are methods of `RaftGroup` and [`RaftGroups`].
+//! and the node's `GroupContext` as arguments; see `features/outbox.rs`. A feature that needs more
+//! takes a struct of references, such as `Proposer`. `RaftGroup` and [`RaftGroups`] own the
+//! features and dispatch events to them.
 //!
 //! A new kind of log entry needs the crate's `entry.rs`, `apply.rs` and `groups/group.rs`, and the
 //! feature that proposes it. A new check before client writes needs `evaluate.rs`, a rejection in
@@ -45,6 +47,7 @@ mod context;
 mod features;
 mod group;
 mod group_core;
+mod local_groups;
 mod membership;
 mod messages;
 pub(crate) mod requests;
@@ -53,34 +56,35 @@ mod store_replies;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::time::Now;
 
 use crate::derived::Derivation;
 use crate::entry::Member;
-use crate::evaluate::OperationResult;
+use crate::evaluate::{OperationResult, OperationRun};
 use crate::raft::Raft;
-use crate::request::{Rejection, Request, Response};
-use crate::storage::{StorageResult, StoredGroup, StoredNode, StrictStoreRequest};
+use crate::request::{Rejection, Request, RequestKind, Response};
+use crate::storage::{StorageResult, StoredNode, StrictStoreRequest};
 use clocks::ClusterClock;
 use context::{GroupContext, Job, PendingRequest, RequestSender};
 use features::audit::ReplicaAudit;
 use features::coordinators::Coordinators;
 use features::drop_table::PurgeScheduler;
 use features::scrub::ScrubProgress;
-use group::{LocalGroups, RaftGroup};
-use membership::bootstrap::{Bootstrap, TargetLayout};
-use membership::bootstrap_driver::MismatchedPeer;
-use membership::layout::PlacementState;
-use membership::recovery::{GroupReset, PendingReset};
+use group::RaftGroup;
+use local_groups::LocalGroups;
+use membership::bootstrap::TargetLayout;
+use membership::bootstrap_driver::BootstrapDriver;
+use membership::layout::{self, PlacementState};
+use membership::recovery::Recovery;
 use membership::status::StatusChecks;
 pub use membership::status::UnderReplicated;
 pub use messages::Message;
-use messages::{ControlMessage, ForwardedRequest, MemberReply};
+use messages::{ControlMessage, ForwardedRequest};
 use requests::dedup::DedupLimiter;
 pub use requests::operations::OperationCall;
-use requests::router::{RequestOrigin, RequestRouter};
+use requests::read_index;
+use requests::router::{RequestOrigin, RequestRouter, RouterEnv};
 
 /// An input to the state machine of a node's Raft groups.
 #[derive(Debug)]
@@ -147,31 +151,11 @@ pub enum Effect {
 /// The state machine for all Raft groups of a node.
 #[derive(Debug)]
 pub struct RaftGroups {
-    /// The error from decoding the stored bootstrap record. If set, the node stays passive, since
-    /// it could otherwise take part in a second bootstrap.
-    bootstrap_error: Option<String>,
     ctx: GroupContext,
     clocks: ClusterClock,
-    bootstrap: Bootstrap,
-    /// Peers whose bootstrap id differs from this node's.
-    mismatched_peers: BTreeMap<NodeId, MismatchedPeer>,
-    /// Messages received before this node learned the bootstrap decision, with their arrival times.
-    early_messages: Vec<(u64, NodeId, Message)>,
-    /// The bootstrap record most recently submitted to the store.
-    last_bootstrap_record: Bytes,
-    pending_bootstrap_writes: usize,
-    /// Groups that have not been used since startup, and so have no running Raft instance.
-    dormant_groups: BTreeMap<Partition, StoredGroup>,
-    groups: BTreeMap<Partition, RaftGroup>,
-    /// Groups whose forced reconfiguration is not yet persisted.
-    pending_resets: BTreeMap<Partition, PendingReset>,
-    /// Groups cloned from another cluster's disk. They stay inactive until a forced
-    /// reconfiguration.
-    cloned_groups: BTreeMap<Partition, StoredGroup>,
-    /// When to retry reloading the groups from the store. `None` unless a reload is pending.
-    reload_due_ms: Option<u64>,
-    /// The forced reconfigurations that preceded the latest recovery request.
-    earlier_resets: Vec<GroupReset>,
+    bootstrap: BootstrapDriver,
+    groups: LocalGroups,
+    recovery: Recovery,
     layout: PlacementState,
     router: RequestRouter,
     coordinators: Coordinators,
@@ -193,40 +177,23 @@ impl RaftGroups {
         mut rng: Box<dyn FnMut() -> u64 + Send>,
     ) -> Self {
         let me = Member { node: me, store_id: stored_node.store_id };
-        let (bootstrap, bootstrap_error) =
-            match Bootstrap::new(me, stored_node.bootstrap_record.as_ref()) {
-                Ok(bootstrap) => (bootstrap, None),
-                Err(error) => (Bootstrap::empty(me), Some(error)),
-            };
+        let bootstrap = BootstrapDriver::new(me, stored_node.bootstrap_record.as_ref());
         // Clear the top bit, so that incrementing the id cannot overflow.
         let first_rpc_id = rng() >> 1;
         let mut ctx = GroupContext::new(me, now, rng);
-        ctx.set_bootstrap(bootstrap.decision());
+        ctx.set_bootstrap(bootstrap.state().decision());
         let mut clocks = ClusterClock::default();
         clocks.observe(now, me.node, now.wall_us);
         let groups = stored_node.groups.into_iter();
         let mut dormant_groups = groups.map(|stored| (stored.group, stored)).collect();
-        let (pending_resets, cloned_groups) = membership::recovery::extract_outdated_groups(
-            me,
-            bootstrap.decision(),
-            &mut dormant_groups,
-        );
+        let recovery = Recovery::new(me, bootstrap.state().decision(), &mut dormant_groups);
         ctx.purges = PurgeScheduler::new(dormant_groups.values());
         RaftGroups {
             layout: PlacementState::new(&mut dormant_groups),
-            dormant_groups,
-            bootstrap_error,
             clocks,
-            mismatched_peers: BTreeMap::new(),
-            pending_resets,
-            cloned_groups,
-            reload_due_ms: None,
-            earlier_resets: Vec::new(),
-            early_messages: Vec::new(),
-            last_bootstrap_record: bootstrap.encode_record(),
-            pending_bootstrap_writes: 0,
             bootstrap,
-            groups: BTreeMap::new(),
+            groups: LocalGroups { running: BTreeMap::new(), dormant: dormant_groups },
+            recovery,
             router: RequestRouter::new(first_rpc_id),
             coordinators: Coordinators::default(),
             status_checks: StatusChecks::default(),
@@ -240,7 +207,7 @@ impl RaftGroups {
 
     /// Handles one event, and appends the resulting effects to `effects`.
     pub fn step(&mut self, now: Now, event: Event, effects: &mut Vec<Effect>) {
-        if self.bootstrap_error.is_some() && !matches!(event, Event::Client { .. } | Event::Tick) {
+        if self.bootstrap.is_corrupt() && !matches!(event, Event::Client { .. } | Event::Tick) {
             return;
         }
         self.ctx.now = now;
@@ -257,9 +224,11 @@ impl RaftGroups {
             Event::Peer { from, message } => self.on_peer(from, message),
             Event::Undelivered { to, message } => {
                 for incoming in message.requests {
-                    self.on_request_undelivered(to, incoming.rpc_id);
+                    self.with_router(|router, env| {
+                        router.on_request_undelivered(env, to, incoming.rpc_id)
+                    });
                 }
-                self.fail_probes_to(to);
+                read_index::fail_probes_to(&mut self.ctx, &mut self.groups, to);
             }
             Event::StoreReply { job, reply } => self.on_store_reply(job, reply),
             Event::OperationFinished { job, result } => self.on_operation_finished(job, result),
@@ -272,13 +241,13 @@ impl RaftGroups {
             Event::SetDerivations(derivations) => {
                 derivations.into_iter().for_each(|derivation| self.ctx.learn_derivation(derivation))
             }
-            Event::CheckStatus => self.start_status_check(),
+            Event::CheckStatus => self.with_status(StatusChecks::start),
             Event::Recover { lost_nodes } => self.on_recover(lost_nodes),
             Event::Stopping => self.on_stopping(),
             Event::Idle => self.ctx.send_read_index_probes(),
             Event::Tick => self.on_tick(),
         }
-        self.remove_left_groups();
+        self.layout.remove_left_groups(&mut self.ctx, &mut self.groups);
         self.drain_local_messages();
         self.ctx.flush();
         std::mem::swap(&mut self.ctx.effects, effects);
@@ -288,9 +257,11 @@ impl RaftGroups {
     fn drain_local_messages(&mut self) {
         loop {
             while let Some((rpc_id, reply)) = self.ctx.local_replies.pop() {
-                self.on_reply(self.ctx.me.node, rpc_id, reply);
+                self.with_router(|router, env| {
+                    router.on_reply(env, env.ctx.me.node, rpc_id, reply)
+                });
             }
-            if self.process_internal_requests() {
+            if self.with_coordinators(Coordinators::process_internal_requests) {
                 continue;
             }
             let Some(message) = self.ctx.take_loopback_message() else {
@@ -301,31 +272,72 @@ impl RaftGroups {
         }
     }
 
-    /// Returns the group of a partition, starting it on first use. Returns `None` if this node is
-    /// not a member.
-    fn group(&mut self, partition: Partition) -> Option<&mut RaftGroup> {
-        if let Some(stored) = self.dormant_groups.remove(&partition) {
-            let group = RaftGroup::new(&mut self.ctx, &stored);
-            self.groups.insert(partition, group);
-        }
-        self.groups.get_mut(&partition)
-    }
-
-    fn is_member(&self, partition: Partition) -> bool {
-        self.groups.contains_key(&partition) || self.dormant_groups.contains_key(&partition)
-    }
-
     /// Runs `callback` on a partition's group. Returns false if this node is not a member.
     fn with_group(
         &mut self,
         partition: Partition,
         callback: impl FnOnce(&mut RaftGroup, &mut GroupContext),
     ) -> bool {
-        if !self.dormant_groups.is_empty() {
-            self.group(partition);
+        self.groups.with_group(&mut self.ctx, partition, callback)
+    }
+
+    /// Runs `callback` on the request router and the state that it needs.
+    fn with_router(&mut self, callback: impl FnOnce(&mut RequestRouter, &mut RouterEnv<'_>)) {
+        let RaftGroups { router, ctx, groups, bootstrap, .. } = self;
+        callback(router, &mut RouterEnv { ctx, groups, bootstrap })
+    }
+
+    /// Runs `callback` on the transaction coordinators and the router that sends their requests.
+    fn with_coordinators<T>(
+        &mut self,
+        callback: impl FnOnce(&mut Coordinators, &mut RequestRouter, &mut RouterEnv<'_>) -> T,
+    ) -> T {
+        let RaftGroups { coordinators, router, ctx, groups, bootstrap, .. } = self;
+        callback(coordinators, router, &mut RouterEnv { ctx, groups, bootstrap })
+    }
+
+    /// Passes the result of a module call to the group that requested it.
+    fn on_operation_finished(&mut self, job: u64, result: OperationResult) {
+        if let Some(Job::RunOperation { epoch, base_version, loaded: loaded_request }) =
+            self.ctx.jobs.remove(&job)
+        {
+            let partition = loaded_request.pending.request.partition;
+            let module_run = OperationRun { base_version, result };
+            self.with_group(partition, |group, ctx| {
+                group.on_operation_result(ctx, epoch, *loaded_request, &module_run);
+            });
         }
-        let group = self.groups.get_mut(&partition);
-        group.map(|group| callback(group, &mut self.ctx)).is_some()
+    }
+
+    /// Returns the last known leader of a partition, or `None` if this node knows of none.
+    pub fn leader(&self, partition: Partition) -> Option<NodeId> {
+        let group = self.groups.running.get(&partition);
+        let leader = group.and_then(|group| group.core.raft.leader());
+        let leader = leader.map(|leader| leader.node);
+        leader.or_else(|| self.router.cached_leader(partition))
+    }
+
+    /// Starts a client request, through a coordinator if it is a transaction.
+    fn on_client_request(&mut self, client: u64, request: Arc<Request>, timeout_ms: u64) {
+        if self.ctx.bootstrap_id == 0 {
+            // A client is waiting, so start the bootstrap without further delay.
+            let now_ms = self.ctx.now_ms();
+            self.bootstrap.update(&mut self.ctx, &self.recovery, |bootstrap, _, _| {
+                bootstrap.expedite_round(now_ms)
+            });
+            self.bootstrap.tick(&mut self.ctx, &self.recovery);
+        }
+        match request.kind {
+            RequestKind::Transact(_) => {
+                let request = Arc::unwrap_or_clone(request);
+                self.with_coordinators(|coordinators, router, env| {
+                    coordinators.start_transaction(router, env, client, request, timeout_ms)
+                })
+            }
+            _ => self.with_router(|router, env| {
+                router.start_request(env, RequestOrigin::Client(client), request, timeout_ms)
+            }),
+        }
     }
 
     fn on_peer(&mut self, from: NodeId, message: Message) {
@@ -348,23 +360,31 @@ impl RaftGroups {
         self.clocks.observe(self.ctx.now, from, wall_us);
         self.on_bootstrap_messages(from, bootstrap);
         if bootstrap_id != self.ctx.bootstrap_id {
-            return self.on_bootstrap_mismatch(from, bootstrap_id);
+            return self.bootstrap.on_mismatch(&mut self.ctx, from, bootstrap_id);
         }
-        self.mismatched_peers.remove(&from);
+        self.bootstrap.clear_mismatch(from);
         let from = Member { node: from, store_id };
-        self.record_store_id(from);
+        self.layout.record_store_id(&mut self.ctx, from);
         if hello {
-            self.on_hello(from.node);
+            layout::on_hello(&mut self.ctx, &mut self.groups, from.node);
         }
         for (partition, message) in raft {
-            if !self.is_member(partition) && !self.join(partition, &message) {
+            if !self.groups.contains(partition)
+                && !self.layout.join(
+                    &mut self.ctx,
+                    &mut self.groups,
+                    self.bootstrap.state(),
+                    partition,
+                    &message,
+                )
+            {
                 continue;
             }
             self.with_group(partition, |group, ctx| {
                 group.on_message(ctx, from, message, read_index.term_changes);
             });
         }
-        self.on_read_index_header(from.node, read_index);
+        read_index::on_header(&mut self.ctx, &mut self.groups, from.node, read_index);
         for (partition, snapshot) in snapshot {
             self.with_group(partition, |group, ctx| {
                 group.on_snapshot_message(ctx, from.node, snapshot);
@@ -375,14 +395,14 @@ impl RaftGroups {
             self.on_forwarded_request(from.node, forwarded);
         }
         for (rpc_id, reply) in replies {
-            self.on_reply(from.node, rpc_id, reply);
+            self.with_router(|router, env| router.on_reply(env, from.node, rpc_id, reply));
         }
     }
 
     fn on_control_messages(&mut self, controls: Vec<(Partition, ControlMessage)>) {
         for (partition, control) in controls {
             self.with_group(partition, |group, ctx| {
-                if group.is_leaving {
+                if group.is_leaving() {
                     return;
                 }
                 match control {
@@ -406,60 +426,27 @@ impl RaftGroups {
             self.ctx.learn_derivation(derivation);
         }
         if forwarded.should_relay {
-            return self.start_request(
-                RequestOrigin::Node(sender),
-                forwarded.request,
-                forwarded.timeout_ms,
-            );
+            return self.with_router(|router, env| {
+                router.start_request(
+                    env,
+                    RequestOrigin::Node(sender),
+                    forwarded.request,
+                    forwarded.timeout_ms,
+                )
+            });
         }
         let permit = self.ctx.try_acquire_permit(&forwarded.request);
         if permit.is_none() {
             let response = Response::Rejected(Rejection::Overloaded);
             return self.ctx.respond(sender, response);
         }
-        self.serve(PendingRequest {
+        let pending = PendingRequest {
             sender,
             request: forwarded.request,
             deadline_ms: self.ctx.now_ms() + forwarded.timeout_ms,
             _permit: permit,
-        });
-    }
-
-    /// Passes a request to the local member of its group, or redirects the sender if there is none.
-    fn serve(&mut self, pending: PendingRequest) {
-        let partition = pending.request.partition;
-        let sender = pending.sender;
-        if matches!(pending.request.kind, crate::request::RequestKind::GetStale) {
-            let read = StrictStoreRequest::Read {
-                group: partition,
-                key: pending.request.key.clone(),
-                request_id: None,
-            };
-            if self.can_serve_stale_read(partition) {
-                self.ctx.submit_to_store(read, Job::StaleRead(pending));
-                return;
-            }
-        } else if self.with_group(partition, |group, ctx| group.serve(ctx, pending)) {
-            return;
-        }
-        let reply = MemberReply::NotLeader { leader: None, may_have_applied: false };
-        self.ctx.reply(sender, reply);
-    }
-
-    /// Returns true if this node is a voter with a complete, possibly stale, replica of the
-    /// partition.
-    fn can_serve_stale_read(&self, partition: Partition) -> bool {
-        let me = self.ctx.me;
-        let group = self.groups.get(&partition);
-        let is_readable = |group: &RaftGroup| {
-            group.has_full_state()
-                && !group.is_leaving
-                && group.core.raft.members().voters.contains(&me)
         };
-        let dormant = self.dormant_groups.get(&partition);
-        let is_stored_readable =
-            |stored: &StoredGroup| stored.missing.is_none() && stored.members.voters.contains(&me);
-        group.is_some_and(is_readable) || dormant.is_some_and(is_stored_readable)
+        self.groups.serve(&mut self.ctx, pending);
     }
 
     fn on_node_down(&mut self, node: NodeId) {
@@ -467,12 +454,12 @@ impl RaftGroups {
         let now_ms = self.ctx.now_ms();
         self.layout.record_liveness(node, false, now_ms);
         self.ctx.needs_membership_check = true;
-        for group in self.groups.values_mut() {
+        for group in self.groups.running.values_mut() {
             group.on_node_down(&mut self.ctx, node);
         }
-        self.fail_probes_to(node);
-        self.reroute_from(node);
-        self.try_finish_status_check();
+        read_index::fail_probes_to(&mut self.ctx, &mut self.groups, node);
+        self.with_router(|router, env| router.reroute_from(env, node));
+        self.with_status(StatusChecks::try_finish);
     }
 
     fn on_node_up(&mut self, node: NodeId) {
@@ -480,7 +467,7 @@ impl RaftGroups {
         let now_ms = self.ctx.now_ms();
         self.layout.record_liveness(node, true, now_ms);
         self.ctx.needs_membership_check = true;
-        for group in self.groups.values_mut() {
+        for group in self.groups.running.values_mut() {
             group.with_raft(&mut self.ctx, |raft, now_ms, actions| {
                 raft.on_node_up(now_ms, node, actions);
             });
@@ -490,7 +477,7 @@ impl RaftGroups {
     fn on_stopping(&mut self) {
         let mut shutdown_transfers = Vec::new();
         self.ctx.is_stopping = true;
-        for group in self.groups.values_mut() {
+        for group in self.groups.running.values_mut() {
             group.core.raft.begin_shutdown();
             if group.core.is_leader && group.core.raft.members().voters.len() > 1 {
                 shutdown_transfers.push((group.core.id, group.core.epoch));
@@ -504,33 +491,33 @@ impl RaftGroups {
 
     fn on_tick(&mut self) {
         let now_ms = self.ctx.now_ms();
-        self.tick_bootstrap();
-        self.advance_resets();
+        self.bootstrap.tick(&mut self.ctx, &self.recovery);
+        self.recovery.advance_resets(&mut self.ctx, &mut self.groups);
         // Each deadline fires once. A group that is still due afterwards, for example while waiting
         // for the store before a retry, runs on the next tick.
         let future_deadlines = self.ctx.deadlines.split_off(&(now_ms + 1, Partition(0)));
         for (due_ms, partition) in std::mem::replace(&mut self.ctx.deadlines, future_deadlines) {
             self.with_group(partition, |group, ctx| group.on_deadline(ctx, due_ms));
         }
-        self.time_out_probes();
-        self.tick_router();
-        self.tick_coordinators();
-        let mut groups =
-            LocalGroups { running: &mut self.groups, dormant: &mut self.dormant_groups };
+        read_index::time_out_probes(&mut self.ctx, &mut self.groups);
+        self.with_router(RequestRouter::tick);
+        self.with_coordinators(Coordinators::tick);
+
         features::expiry::tick(&mut self.ctx);
-        self.scrub.tick(&mut self.ctx, &groups);
-        self.audit.tick(&mut self.ctx, groups.running);
-        features::drop_table::tick(&mut self.ctx, &mut groups);
-        self.dedup_limiter.tick(&mut self.ctx, groups.running);
-        self.try_finish_status_check();
-        self.reconcile_layout();
+        self.scrub.tick(&mut self.ctx, &self.groups);
+        self.audit.tick(&mut self.ctx, &mut self.groups.running);
+        features::drop_table::tick(&mut self.ctx, &mut self.groups);
+        self.dedup_limiter.tick(&mut self.ctx, &mut self.groups.running);
+        self.with_status(StatusChecks::try_finish);
+        self.layout.reconcile(&mut self.ctx, &mut self.groups, self.bootstrap.state());
     }
 
     /// Returns true if work is in progress that needs frequent ticks.
     pub fn is_busy(&self) -> bool {
-        let needs_bootstrap = self.ctx.bootstrap_id == 0 && self.bootstrap.is_participant();
-        let is_bootstrapping =
-            needs_bootstrap || self.bootstrap.is_in_progress() || self.is_resetting();
+        let needs_bootstrap = self.ctx.bootstrap_id == 0 && self.bootstrap.state().is_participant();
+        let is_bootstrapping = needs_bootstrap
+            || self.bootstrap.state().is_in_progress()
+            || self.recovery.is_resetting();
         let has_requests = self.router.is_busy() || self.ctx.read_index.is_busy();
         let has_work = has_requests || self.coordinators.is_busy();
         is_bootstrapping || has_work || !self.ctx.deadlines.is_empty()
@@ -545,7 +532,7 @@ impl RaftGroups {
     /// been aborted.
     pub fn may_stop(&self) -> bool {
         let has_finished = |(partition, epoch): &(Partition, u64)| {
-            let group = self.groups.get(partition);
+            let group = self.groups.running.get(partition);
             group.is_none_or(|group| group.core.epoch != *epoch)
         };
         (self.shutdown_transfers.as_ref())

@@ -2,12 +2,11 @@
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 
+use super::RaftGroups;
 use super::context::{GroupContext, Job, PendingRequest};
 use super::features::{audit, expiry};
-use super::group::LocalGroups;
 use super::membership::row_repair;
-use super::messages::SnapshotMessage;
-use super::{MemberReply, RaftGroups};
+use super::messages::{MemberReply, SnapshotMessage};
 use crate::entry::Index;
 use crate::request::{Item, ItemAfterChange, Rejection, Response, Version};
 use crate::storage::{StorageError, StorageResult, StrictStoreReply};
@@ -128,7 +127,7 @@ impl RaftGroups {
             Job::WriteRepairedRow(partition, step_id) => {
                 self.with_group(partition, |group, ctx| group.on_row_repaired(ctx, step_id));
             }
-            Job::Join(partition) => self.on_joined(partition, reply.is_ok()),
+            Job::Join(partition) => self.layout.on_joined(partition, reply.is_ok()),
             Job::ScanDroppedTable { group, epoch, table, pending } => {
                 self.with_group(group, |group, ctx| {
                     group.on_dropped_table_scanned(ctx, id, (epoch, table, pending), reply);
@@ -136,9 +135,7 @@ impl RaftGroups {
             }
             Job::CollectGarbage => self.ctx.purges.on_garbage_collected(reply),
             Job::FindExpired => {
-                let mut groups =
-                    LocalGroups { running: &mut self.groups, dormant: &mut self.dormant_groups };
-                expiry::on_expiries_read(&mut self.ctx, &mut groups, reply);
+                expiry::on_expiries_read(&mut self.ctx, &mut self.groups, reply);
             }
             Job::Scrub(partition) => {
                 for key in self.scrub.on_scrubbed(partition, reply) {
@@ -147,7 +144,7 @@ impl RaftGroups {
             }
             Job::Audit(partition, id) => {
                 if let (Some(group), Ok(StrictStoreReply::SnapshotPage(page))) =
-                    (self.groups.get_mut(&partition), reply)
+                    (self.groups.running.get_mut(&partition), reply)
                 {
                     let comparison = group.audit_comparison.as_deref_mut();
                     audit::accept_page(comparison, &group.core, self.ctx.me.node, id, *page);
@@ -199,7 +196,7 @@ impl RaftGroups {
     }
 
     fn has_full_state(&self, group: Partition) -> bool {
-        self.groups.get(&group).is_some_and(|group| group.has_full_state())
+        self.groups.running.get(&group).is_some_and(|group| group.has_full_state())
     }
 
     /// Handles a stale read of a corrupt row. The sender is asked to retry while a repair is
@@ -207,8 +204,8 @@ impl RaftGroups {
     fn on_unreadable_stale_read(&mut self, pending: &PendingRequest, reason: String) {
         let (partition, key) = (pending.request.partition, &pending.request.key);
         self.on_corruption(partition, Some(key));
-        let group = self.groups.get(&partition);
-        let reply = if group.is_some_and(|group| group.expects_repair(&self.ctx, Some(key))) {
+        let group = self.groups.running.get(&partition);
+        let reply = if group.is_some_and(|group| group.expects_repair(&self.ctx, key)) {
             MemberReply::NotLeader { leader: None, may_have_applied: false }
         } else {
             MemberReply::Response(Response::Rejected(Rejection::Storage(reason)))

@@ -79,7 +79,7 @@ fn start_tracking_changes(
 
 /// Extends a batch from the store with committed changes that the store may not have applied
 /// yet.
-pub(super) fn merge_overlay_changes(
+pub(crate) fn merge_overlay_changes(
     core: &GroupCore,
     table: TableId,
     query: &ChangeQuery,

@@ -2,10 +2,11 @@
 //! any client.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use crate::groups::Effect;
 use crate::groups::context::{GroupContext, Job};
-use crate::groups::requests::router::RequestOrigin;
-use crate::groups::{Effect, RaftGroups};
+use crate::groups::requests::router::{RequestOrigin, RequestRouter, RouterEnv};
 use crate::request::{Request, RequestKind, Response, StrictRequestId};
 use crate::transactions::coordinator::{Coordinator, CoordinatorAction, CoordinatorEnv, StepId};
 use crate::transactions::{TransactionAttempt, TransactionRecord};
@@ -40,68 +41,86 @@ impl Coordinators {
         self.running.insert(self.last_id, running);
         self.last_id
     }
-}
 
-impl RaftGroups {
     /// Starts a coordinator for a client's transaction.
-    pub(crate) fn start_transaction(&mut self, client_id: u64, request: Request, timeout_ms: u64) {
+    pub fn start_transaction(
+        &mut self,
+        router: &mut RequestRouter,
+        env: &mut RouterEnv<'_>,
+        client_id: u64,
+        request: Request,
+        timeout_ms: u64,
+    ) {
         let RequestKind::Transact(transaction) = request.kind else {
             return;
         };
         let mut actions = Vec::new();
-        let mut env = coordinator_env(&mut self.ctx);
         let attempt = &request.attempt;
-        let coordinator =
-            Coordinator::begin(*transaction, attempt, timeout_ms, &mut env, &mut actions);
-        let coordinator_id = self.coordinators.insert(RunningCoordinator {
+        let coordinator = Coordinator::begin(
+            *transaction,
+            attempt,
+            timeout_ms,
+            &mut coordinator_env(env.ctx),
+            &mut actions,
+        );
+        let coordinator_id = self.insert(RunningCoordinator {
             coordinator,
             client_id: Some(client_id),
             recovered_txn: None,
         });
-        self.execute_coordinator_actions(coordinator_id, actions);
+        self.execute_coordinator_actions(router, env, coordinator_id, actions);
     }
 
     /// Starts a coordinator that resolves the intents of an abandoned committed transaction, unless
     /// one is running.
-    fn recover_transaction(&mut self, txn: TransactionAttempt, decision: TransactionRecord) {
-        if self.coordinators.recovery_ids.contains_key(&txn.request_id) {
+    fn recover_transaction(
+        &mut self,
+        router: &mut RequestRouter,
+        env: &mut RouterEnv<'_>,
+        txn: TransactionAttempt,
+        decision: TransactionRecord,
+    ) {
+        if self.recovery_ids.contains_key(&txn.request_id) {
             return;
         }
         let mut actions = Vec::new();
         let coordinator =
-            Coordinator::recover(txn, decision, &mut coordinator_env(&mut self.ctx), &mut actions);
-        let coordinator_id = self.coordinators.insert(RunningCoordinator {
+            Coordinator::recover(txn, decision, &mut coordinator_env(env.ctx), &mut actions);
+        let coordinator_id = self.insert(RunningCoordinator {
             coordinator,
             client_id: None,
             recovered_txn: Some(txn.request_id),
         });
-        self.execute_coordinator_actions(coordinator_id, actions);
+        self.execute_coordinator_actions(router, env, coordinator_id, actions);
     }
 
     /// Executes a coordinator's actions, and removes the coordinator if it has finished.
     fn execute_coordinator_actions(
         &mut self,
+        router: &mut RequestRouter,
+        env: &mut RouterEnv<'_>,
         coordinator_id: u64,
         actions: Vec<CoordinatorAction>,
     ) {
-        let Some(running) = self.coordinators.running.get_mut(&coordinator_id) else {
+        let Some(running) = self.running.get_mut(&coordinator_id) else {
             return;
         };
         let client_id = running.client_id;
         if running.coordinator.is_finished() {
             let recovered_txn = running.recovered_txn;
-            self.coordinators.running.remove(&coordinator_id);
-            recovered_txn.map(|txn_id| self.coordinators.recovery_ids.remove(&txn_id));
+            self.running.remove(&coordinator_id);
+            recovered_txn.map(|txn_id| self.recovery_ids.remove(&txn_id));
         }
         for action in actions {
             match action {
                 CoordinatorAction::Respond(response) => {
                     let respond = client_id
                         .map(|client_request_id| Effect::Respond { client_request_id, response });
-                    self.ctx.effects.extend(respond);
+                    env.ctx.effects.extend(respond);
                 }
-                CoordinatorAction::SendRequest { step_id, request, timeout_ms } => self
+                CoordinatorAction::SendRequest { step_id, request, timeout_ms } => router
                     .start_request(
+                        env,
                         RequestOrigin::Coordinator(coordinator_id, step_id),
                         request,
                         timeout_ms,
@@ -112,61 +131,61 @@ impl RaftGroups {
 
     fn on_coordinator_response(
         &mut self,
+        router: &mut RequestRouter,
+        env: &mut RouterEnv<'_>,
         coordinator_id: u64,
         step_id: StepId,
         response: Response,
     ) {
         let mut actions = Vec::new();
-        if let Some(running) = self.coordinators.running.get_mut(&coordinator_id) {
-            let mut env = coordinator_env(&mut self.ctx);
+        if let Some(running) = self.running.get_mut(&coordinator_id) {
             let coordinator = &mut running.coordinator;
-            coordinator.on_response(step_id, response, &mut env, &mut actions);
-            self.execute_coordinator_actions(coordinator_id, actions);
+            coordinator.on_response(step_id, response, &mut coordinator_env(env.ctx), &mut actions);
+            self.execute_coordinator_actions(router, env, coordinator_id, actions);
         }
     }
 
     /// Runs the timers of all coordinators.
-    pub(crate) fn tick_coordinators(&mut self) {
+    pub fn tick(&mut self, router: &mut RequestRouter, env: &mut RouterEnv<'_>) {
         let mut pending_actions = Vec::new();
-        for (coordinator_id, running) in &mut self.coordinators.running {
+        for (coordinator_id, running) in &mut self.running {
             let mut actions = Vec::new();
-            let mut env = coordinator_env(&mut self.ctx);
-            running.coordinator.tick(&mut env, &mut actions);
+            running.coordinator.tick(&mut coordinator_env(env.ctx), &mut actions);
             if !actions.is_empty() || running.coordinator.is_finished() {
                 pending_actions.push((*coordinator_id, actions));
             }
         }
         for (coordinator_id, actions) in pending_actions {
-            self.execute_coordinator_actions(coordinator_id, actions);
+            self.execute_coordinator_actions(router, env, coordinator_id, actions);
         }
     }
 
     /// Sends queued internal requests and delivers their responses. Returns false if the queues
     /// were empty.
-    pub(crate) fn process_internal_requests(&mut self) -> bool {
-        let ctx = &mut self.ctx;
-        if ctx.internal_requests.is_empty()
-            && ctx.internal_responses.is_empty()
-            && ctx.abandoned_transactions.is_empty()
+    pub fn process_internal_requests(
+        &mut self,
+        router: &mut RequestRouter,
+        env: &mut RouterEnv<'_>,
+    ) -> bool {
+        let queues = &mut env.ctx.internal;
+        if queues.requests.is_empty() && queues.responses.is_empty() && queues.abandoned.is_empty()
         {
             return false;
         }
-        let requests = std::mem::take(&mut ctx.internal_requests);
-        let responses = std::mem::take(&mut ctx.internal_responses);
-        let abandoned = std::mem::take(&mut ctx.abandoned_transactions);
+        let InternalQueues { requests, responses, abandoned } = std::mem::take(queues);
         for (job, request, timeout_ms) in requests {
-            self.start_request(RequestOrigin::Internal(job), request, timeout_ms);
+            router.start_request(env, RequestOrigin::Internal(job), request, timeout_ms);
         }
         for (origin, response) in responses {
             match origin {
                 RequestOrigin::Coordinator(coordinator_id, step_id) => {
-                    self.on_coordinator_response(coordinator_id, step_id, response)
+                    self.on_coordinator_response(router, env, coordinator_id, step_id, response)
                 }
                 RequestOrigin::Internal(job) => {
                     if let Some(Job::InternalRequest(group, internal_request)) =
-                        self.ctx.jobs.remove(&job)
+                        env.ctx.jobs.remove(&job)
                     {
-                        self.with_group(group, |group, ctx| {
+                        env.groups.with_group(env.ctx, group, |group, ctx| {
                             group.on_internal_response(ctx, internal_request, response)
                         });
                     }
@@ -175,9 +194,38 @@ impl RaftGroups {
             }
         }
         for (txn, decision) in abandoned {
-            self.recover_transaction(txn, decision);
+            self.recover_transaction(router, env, txn, decision);
         }
         true
+    }
+}
+
+/// The work that is deferred until the end of the current event.
+#[derive(Debug, Default)]
+pub(crate) struct InternalQueues {
+    /// The requests from one Raft group to another that were queued while handling the current
+    /// event, as job id, request and timeout.
+    requests: Vec<(u64, Arc<Request>, u64)>,
+    /// The queued responses for local groups and transaction coordinators.
+    responses: Vec<(RequestOrigin, Response)>,
+    /// Committed transactions with unresolved intents, whose coordinators appear to have failed.
+    abandoned: Vec<(TransactionAttempt, TransactionRecord)>,
+}
+
+impl InternalQueues {
+    /// Queues a request from one Raft group to another.
+    pub fn push_request(&mut self, job: u64, request: Request, timeout_ms: u64) {
+        self.requests.push((job, Arc::new(request), timeout_ms));
+    }
+
+    /// Queues a response for a local group or coordinator.
+    pub fn push_response(&mut self, origin: RequestOrigin, response: Response) {
+        self.responses.push((origin, response));
+    }
+
+    /// Queues the recovery of a committed transaction whose coordinator appears to have failed.
+    pub fn push_abandoned(&mut self, txn: TransactionAttempt, decision: TransactionRecord) {
+        self.abandoned.push((txn, decision));
     }
 }
 

@@ -238,7 +238,7 @@ fn history_scan(request: &Request) -> Option<RangeScan> {
 }
 
 /// Responds to a history read with the records that the store has returned.
-pub(super) fn on_history_read(
+pub(crate) fn on_history_read(
     core: &GroupCore,
     ctx: &mut GroupContext,
     pending: &PendingRequest,

@@ -17,8 +17,9 @@ use kinfold_causality::range::KeyRange;
 use crate::entry::{Command, Index, TableDrop};
 use crate::evaluate::DEDUP_RETENTION_US;
 use crate::groups::context::{GroupContext, Job, PendingRequest};
-use crate::groups::group::{LocalGroups, RaftGroup};
+use crate::groups::group::RaftGroup;
 use crate::groups::group_core::GroupCore;
+use crate::groups::local_groups::LocalGroups;
 use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
 use crate::groups::requests::response_queue::PendingResponse;
 use crate::request::{
@@ -176,7 +177,7 @@ fn has_data_to_purge(dropped_tables: &DroppedTables, dedup_horizon_us: u64) -> b
 }
 
 /// Advances the purges of dropped tables and the store's garbage collection, if due.
-pub(crate) fn tick(ctx: &mut GroupContext, groups: &mut LocalGroups<'_>) {
+pub(crate) fn tick(ctx: &mut GroupContext, groups: &mut LocalGroups) {
     let now_ms = ctx.now_ms();
     if ctx.bootstrap_id == 0 || !ctx.purges.is_due(now_ms) {
         return;

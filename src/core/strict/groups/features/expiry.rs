@@ -15,7 +15,7 @@ use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::groups::context::{GroupContext, Job, PendingRequest, RequestSender};
-use crate::groups::group::LocalGroups;
+use crate::groups::local_groups::LocalGroups;
 use crate::request::{Item, Request, RequestAttempt, RequestKind, Version};
 use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 
@@ -195,7 +195,7 @@ pub(crate) fn tick(ctx: &mut GroupContext) {
 /// leader log the item's deletion.
 pub(crate) fn on_expiries_read(
     ctx: &mut GroupContext,
-    groups: &mut LocalGroups<'_>,
+    groups: &mut LocalGroups,
     reply: StorageResult,
 ) {
     let (now_ms, now_us) = (ctx.now_ms(), ctx.time_us);

@@ -16,8 +16,10 @@ use kinfold_causality::id::{ItemKey, Partition};
 use crate::entry::Index;
 use crate::evaluate::Evaluation;
 use crate::groups::context::{GroupContext, Job, PendingRequest};
-use crate::groups::group::RaftGroup;
+use crate::groups::group_core::GroupCore;
+use crate::groups::requests::read_index::GroupReadIndex;
 use crate::groups::requests::response_queue::{PendingResponse, ReadRound};
+use crate::groups::requests::scan::start_scan;
 use crate::groups::requests::{generate_request_id, reject};
 use crate::request::{
     Item, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind, Response,
@@ -122,7 +124,7 @@ impl IntentTracker {
 
     /// Returns true if a blocked writer may abort the transaction because its coordinator has timed
     /// out. A query from the coordinator counts as a heartbeat.
-    fn coordinator_timed_out(
+    fn on_status_query(
         &mut self,
         txn: &TransactionAttempt,
         requester: StatusRequester,
@@ -146,34 +148,14 @@ impl IntentTracker {
             }
         }
     }
-}
 
-/// Builds a status query for the leader of a transaction's record.
-fn status_request(txn: &TransactionAttempt, requester: StatusRequester) -> Request {
-    Request {
-        partition: txn.record_partition,
-        key: txn.record_key(),
-        kind: RequestKind::TransactionStep(Box::new(TransactionStep::QueryStatus {
-            txn: *txn,
-            requester,
-        })),
-        attempt: RequestAttempt {
-            request_id: StrictRequestId([0; 16]),
-            digest: txn.digest,
-            sent_us: txn.started_us,
-            is_first: true,
-        },
-    }
-}
-
-impl RaftGroup {
     /// Returns true if the request is a blocked writer's status query, and the transaction's
     /// coordinator has timed out.
-    pub(crate) fn coordinator_timed_out(&mut self, ctx: &GroupContext, kind: &RequestKind) -> bool {
+    pub fn coordinator_timed_out(&mut self, ctx: &GroupContext, kind: &RequestKind) -> bool {
         match kind {
             RequestKind::TransactionStep(step) => match &**step {
                 TransactionStep::QueryStatus { txn, requester } => {
-                    self.intents.coordinator_timed_out(txn, *requester, ctx.now_ms())
+                    self.on_status_query(txn, *requester, ctx.now_ms())
                 }
                 _ => false,
             },
@@ -182,22 +164,25 @@ impl RaftGroup {
     }
 
     /// Serves a read of an item with a write intent, by querying the transaction's status.
-    pub(crate) fn read_through_intent(
+    pub fn read_through_intent(
         &mut self,
+        core: &mut GroupCore,
+        read_index: &GroupReadIndex,
         ctx: &mut GroupContext,
         pending: PendingRequest,
         round: Option<ReadRound>,
         intent: WriteIntent,
     ) {
-        let group_version = self.core.overlay.version(self.core.commit_index);
+        let group_version = core.overlay.version(core.commit_index);
         let is_expiry_sweep = (pending.sender.node, pending.sender.rpc_id) == (ctx.me.node, 0);
         if is_expiry_sweep {
             // Resolve the write intent: the background TTL sweep found it past its cleanup
             // deadline.
-            return self.wait_for_intent(ctx, &pending.request.key, intent.txn, None);
+            return self.wait_for_intent(core, ctx, &pending.request.key, intent.txn, None);
         }
         if !participant::must_query_status(&pending.request.kind) {
-            return self.respond_to_read(
+            return read_index.respond_to_read(
+                core,
                 ctx,
                 pending,
                 round,
@@ -207,14 +192,14 @@ impl RaftGroup {
         let query = status_request(&intent.txn, StatusRequester::Reader);
         let timeout_ms = pending.deadline_ms.saturating_sub(ctx.now_ms());
         let internal_request = InternalRequest::StatusForRead {
-            epoch: self.core.epoch,
+            epoch: core.epoch,
             round,
             pending,
             intent: Box::new(intent),
             group_version,
         };
         ctx.send_internal_request(
-            Job::InternalRequest(self.core.id, internal_request),
+            Job::InternalRequest(core.id, internal_request),
             query,
             timeout_ms,
         );
@@ -223,8 +208,9 @@ impl RaftGroup {
     /// Handles a prerequisite of a request, for example waiting for a write intent to be resolved.
     /// Returns the request if it can be evaluated again now, and `None` if the request was queued
     /// or is finished.
-    pub(crate) fn handle_prerequisite(
+    pub fn handle_prerequisite(
         &mut self,
+        core: &mut GroupCore,
         ctx: &mut GroupContext,
         pending: PendingRequest,
         prerequisite: Evaluation,
@@ -233,22 +219,23 @@ impl RaftGroup {
             // The item expired and a transaction is rewriting it. Retry the read later to see the
             // result.
             Evaluation::BlockedByIntent(_) if pending.request.kind.is_read() => {
-                self.core.park(ctx, pending)
+                core.park(ctx, pending)
             }
             Evaluation::BlockedByIntent(intent) => {
                 let key = pending.request.key.clone();
-                self.wait_for_intent(ctx, &key, intent.txn, Some(pending));
+                self.wait_for_intent(core, ctx, &key, intent.txn, Some(pending));
             }
             Evaluation::UnresolvedIntents(decision) => {
-                let txn = decision.attempt(&pending.request.key, self.core.id);
-                ctx.abandoned_transactions.extend(txn.map(|txn| (txn, *decision)));
+                if let Some(txn) = decision.attempt(&pending.request.key, core.id) {
+                    ctx.internal.push_abandoned(txn, *decision);
+                }
             }
             Evaluation::NeedsDedupExpiry { until_us } => {
-                self.core.propose_dedup_expiry(ctx.now_ms(), until_us);
-                if self.core.proposed_dedup_horizon_us >= until_us {
+                core.propose_dedup_expiry(ctx.now_ms(), until_us);
+                if core.proposed_dedup_horizon_us >= until_us {
                     return Some(pending);
                 }
-                self.core.park(ctx, pending);
+                core.park(ctx, pending);
             }
             _ => return Some(pending),
         }
@@ -256,17 +243,18 @@ impl RaftGroup {
     }
 
     /// Starts resolving a blocking or overdue intent, and queues the blocked request, if any.
-    pub(super) fn wait_for_intent(
+    fn wait_for_intent(
         &mut self,
+        core: &GroupCore,
         ctx: &mut GroupContext,
         key: &ItemKey,
         txn: TransactionAttempt,
         pending: Option<PendingRequest>,
     ) {
         if let Some(pending) = &pending {
-            ctx.deadlines.insert((pending.deadline_ms, self.core.id));
+            ctx.deadlines.insert((pending.deadline_ms, core.id));
         }
-        if let Some(blocking_intent) = self.intents.blocking_intents.get_mut(key) {
+        if let Some(blocking_intent) = self.blocking_intents.get_mut(key) {
             if blocking_intent.txn != txn {
                 (blocking_intent.txn, blocking_intent.due_ms) = (txn, Some(ctx.now_ms()));
             }
@@ -274,33 +262,16 @@ impl RaftGroup {
         }
         let blocking_intent =
             BlockingIntent { txn, blocked_requests: pending.into_iter().collect(), due_ms: None };
-        self.intents.blocking_intents.insert(key.clone(), blocking_intent);
-        self.query_blocking_intent(ctx, key.clone(), txn);
-    }
-
-    /// Queries the transaction status of a blocking intent, which aborts the transaction if its
-    /// coordinator has timed out.
-    fn query_blocking_intent(
-        &mut self,
-        ctx: &mut GroupContext,
-        key: ItemKey,
-        txn: TransactionAttempt,
-    ) {
-        let internal_request =
-            Job::InternalRequest(self.core.id, InternalRequest::StatusForCleanup { key, txn });
-        ctx.send_internal_request(
-            internal_request,
-            status_request(&txn, StatusRequester::BlockedWriter),
-            INTENT_REQUEST_TIMEOUT_MS,
-        );
+        self.blocking_intents.insert(key.clone(), blocking_intent);
+        query_blocking_intent(core, ctx, key.clone(), txn);
     }
 
     /// Polls the status of intents that are still blocking, and rejects blocked requests whose
     /// deadline has passed.
-    pub(crate) fn tick_intents(&mut self, ctx: &mut GroupContext) {
+    pub fn tick(&mut self, core: &GroupCore, ctx: &mut GroupContext) {
         let now_ms = ctx.now_ms();
         let mut due_queries = Vec::new();
-        for (key, blocking_intent) in &mut self.intents.blocking_intents {
+        for (key, blocking_intent) in &mut self.blocking_intents {
             for pending in blocking_intent
                 .blocked_requests
                 .extract_if(.., |waiter| waiter.deadline_ms <= now_ms)
@@ -312,59 +283,20 @@ impl RaftGroup {
             }
         }
         for (key, txn) in due_queries {
-            self.query_blocking_intent(ctx, key, txn);
+            query_blocking_intent(core, ctx, key, txn);
         }
     }
 
-    /// Handles the response to an internal request.
-    pub(super) fn on_internal_response(
+    /// Resolves a blocking intent if its transaction is decided, and otherwise schedules another poll.
+    pub fn on_blocking_intent_status(
         &mut self,
-        ctx: &mut GroupContext,
-        internal_request: InternalRequest,
-        response: Response,
-    ) {
-        match internal_request {
-            InternalRequest::StatusForRead { epoch, pending, .. } if epoch != self.core.epoch => {
-                self.dispatch_request(ctx, pending)
-            }
-            InternalRequest::StatusForRead { round, pending, intent, group_version, .. } => {
-                match response {
-                    Response::TransactionStatus(decision) => {
-                        let item = participant::visible_item(*intent, decision.as_deref());
-                        self.respond_to_read(ctx, pending, round, (item, group_version));
-                    }
-                    rejection => ctx.respond(pending.sender, rejection),
-                }
-            }
-            InternalRequest::StatusForScan { scan_id, txn } => {
-                self.on_scan_intent_status(ctx, scan_id, &txn, response)
-            }
-            InternalRequest::StatusForCleanup { key, txn } => {
-                self.on_blocking_intent_status(ctx, key, txn, &response)
-            }
-            InternalRequest::DeliverOutbox { epoch, .. } if epoch != self.core.epoch => {}
-            InternalRequest::DeliverOutbox { to, .. } => {
-                self.outbox.on_response(to, &response);
-                self.finish_outbox_page(ctx);
-            }
-            InternalRequest::ResolveIntent { key } => {
-                // Retry the blocked requests. Any that encounters another intent waits again.
-                for pending in self.intents.on_write(&key) {
-                    self.dispatch_request(ctx, pending);
-                }
-            }
-        }
-        self.execute_actions(ctx);
-    }
-
-    fn on_blocking_intent_status(
-        &mut self,
+        core: &GroupCore,
         ctx: &mut GroupContext,
         key: ItemKey,
         txn: TransactionAttempt,
         response: &Response,
     ) {
-        let blocking_intent = self.intents.blocking_intents.get_mut(&key);
+        let blocking_intent = self.blocking_intents.get_mut(&key);
         let Some(blocking_intent) =
             blocking_intent.filter(|blocking_intent| blocking_intent.txn == txn)
         else {
@@ -376,7 +308,7 @@ impl RaftGroup {
         };
         let request_id = generate_request_id(ctx);
         let request = Request {
-            partition: self.core.id,
+            partition: core.id,
             key: key.clone(),
             kind: RequestKind::TransactionStep(Box::new(TransactionStep::ResolveIntent {
                 txn,
@@ -388,7 +320,7 @@ impl RaftGroup {
             },
         };
         let internal_request =
-            Job::InternalRequest(self.core.id, InternalRequest::ResolveIntent { key });
+            Job::InternalRequest(core.id, InternalRequest::ResolveIntent { key });
         ctx.send_internal_request(internal_request, request, INTENT_REQUEST_TIMEOUT_MS);
     }
 
@@ -396,8 +328,9 @@ impl RaftGroup {
     /// committed before the page was read. The status of every other transaction is queried, and
     /// the scan is repeated if one has committed. A transaction that is still undecided was also
     /// undecided during the read.
-    pub(crate) fn resolve_scan_intents(
+    pub fn resolve_scan_intents(
         &mut self,
+        core: &mut GroupCore,
         ctx: &mut GroupContext,
         pending: PendingRequest,
         (round, required_index): (ReadRound, Index),
@@ -419,7 +352,7 @@ impl RaftGroup {
             rejection: None,
         };
         if undecided_txns.is_empty() {
-            return self.finish_scan(ctx, pending_scan);
+            return finish_scan(core, ctx, pending_scan);
         }
         let timeout_ms = pending_scan.pending.deadline_ms.saturating_sub(ctx.now_ms());
         // Use the job id of the first status query as the scan id.
@@ -427,22 +360,24 @@ impl RaftGroup {
         for txn in undecided_txns.into_values() {
             let internal_request = InternalRequest::StatusForScan { scan_id, txn };
             ctx.send_internal_request(
-                Job::InternalRequest(self.core.id, internal_request),
+                Job::InternalRequest(core.id, internal_request),
                 status_request(&txn, StatusRequester::Reader),
                 timeout_ms,
             );
         }
-        self.intents.pending_scans.insert(scan_id, pending_scan);
+        self.pending_scans.insert(scan_id, pending_scan);
     }
 
-    fn on_scan_intent_status(
+    /// Records a transaction's status for a scan, and completes or repeats the scan after the last one.
+    pub fn on_scan_intent_status(
         &mut self,
+        core: &mut GroupCore,
         ctx: &mut GroupContext,
         scan_id: u64,
         txn: &TransactionAttempt,
         response: Response,
     ) {
-        let Some(pending_scan) = self.intents.pending_scans.get_mut(&scan_id) else {
+        let Some(pending_scan) = self.pending_scans.get_mut(&scan_id) else {
             return;
         };
         match response {
@@ -458,44 +393,74 @@ impl RaftGroup {
         if pending_scan.outstanding_queries > 0 {
             return;
         }
-        let Some(pending_scan) = self.intents.pending_scans.remove(&scan_id) else {
+        let Some(pending_scan) = self.pending_scans.remove(&scan_id) else {
             return;
         };
         match pending_scan.rejection {
             Some(rejection) => reject(ctx, &pending_scan.pending, rejection),
             None if pending_scan.needs_rescan => {
-                self.start_scan(ctx, pending_scan.pending, pending_scan.committed_txns)
+                start_scan(core, ctx, pending_scan.pending, pending_scan.committed_txns)
             }
-            None => self.finish_scan(ctx, pending_scan),
+            None => finish_scan(core, ctx, pending_scan),
         }
     }
+}
 
-    /// Replaces the intents in a scan's page with the visible items, and queues the response.
-    fn finish_scan(&mut self, ctx: &mut GroupContext, pending_scan: PendingScan) {
-        let RequestKind::Scan(scan) = &pending_scan.pending.request.kind else {
-            return;
-        };
-        let resolve = |item: Item| match WriteIntent::from_row(&item) {
-            None => Some(item),
-            Some(intent) => {
-                let committed = pending_scan.committed_txns.contains(&intent.txn.request_id);
-                intent.resolved_item(committed).map(|item| scan.projection.apply(item))
-            }
-        };
-        let items = pending_scan.page.items.into_iter();
-        let items = items.filter_map(|(key, item)| Some((key, resolve(item)?)));
-        let page =
-            RangeScanPage { items: items.collect(), resume_after: pending_scan.page.resume_after };
-        let pending_response = PendingResponse {
-            sender: pending_scan.pending.sender,
-            response: Response::ScanPage(page),
-            is_logged: false,
-        };
-        self.core.respond_after(
-            ctx,
-            pending_scan.required_index,
-            pending_scan.round,
-            pending_response,
-        );
+/// Builds a status query for the leader of a transaction's record.
+fn status_request(txn: &TransactionAttempt, requester: StatusRequester) -> Request {
+    Request {
+        partition: txn.record_partition,
+        key: txn.record_key(),
+        kind: RequestKind::TransactionStep(Box::new(TransactionStep::QueryStatus {
+            txn: *txn,
+            requester,
+        })),
+        attempt: RequestAttempt {
+            request_id: StrictRequestId([0; 16]),
+            digest: txn.digest,
+            sent_us: txn.started_us,
+            is_first: true,
+        },
     }
+}
+
+/// Queries the transaction status of a blocking intent, which aborts the transaction if its
+/// coordinator has timed out.
+fn query_blocking_intent(
+    core: &GroupCore,
+    ctx: &mut GroupContext,
+    key: ItemKey,
+    txn: TransactionAttempt,
+) {
+    let internal_request =
+        Job::InternalRequest(core.id, InternalRequest::StatusForCleanup { key, txn });
+    ctx.send_internal_request(
+        internal_request,
+        status_request(&txn, StatusRequester::BlockedWriter),
+        INTENT_REQUEST_TIMEOUT_MS,
+    );
+}
+
+/// Replaces the intents in a scan's page with the visible items, and queues the response.
+fn finish_scan(core: &mut GroupCore, ctx: &mut GroupContext, pending_scan: PendingScan) {
+    let RequestKind::Scan(scan) = &pending_scan.pending.request.kind else {
+        return;
+    };
+    let resolve = |item: Item| match WriteIntent::from_row(&item) {
+        None => Some(item),
+        Some(intent) => {
+            let committed = pending_scan.committed_txns.contains(&intent.txn.request_id);
+            intent.resolved_item(committed).map(|item| scan.projection.apply(item))
+        }
+    };
+    let items = pending_scan.page.items.into_iter();
+    let items = items.filter_map(|(key, item)| Some((key, resolve(item)?)));
+    let page =
+        RangeScanPage { items: items.collect(), resume_after: pending_scan.page.resume_after };
+    let pending_response = PendingResponse {
+        sender: pending_scan.pending.sender,
+        response: Response::ScanPage(page),
+        is_logged: false,
+    };
+    core.respond_after(ctx, pending_scan.required_index, pending_scan.round, pending_response);
 }

@@ -11,7 +11,7 @@ use std::ops::Bound;
 use kinfold_causality::id::{ItemKey, Partition};
 
 use crate::groups::context::{GroupContext, Job};
-use crate::groups::group::LocalGroups;
+use crate::groups::local_groups::LocalGroups;
 use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 
 /// The interval between scrub batches, in milliseconds. A batch has up to a thousand rows, so a
@@ -30,7 +30,7 @@ pub(crate) struct ScrubProgress {
 
 impl ScrubProgress {
     /// Starts the next scrub batch if it is due.
-    pub(crate) fn tick(&mut self, ctx: &mut GroupContext, groups: &LocalGroups<'_>) {
+    pub(crate) fn tick(&mut self, ctx: &mut GroupContext, groups: &LocalGroups) {
         let now_ms = ctx.now_ms();
         if now_ms < self.due_ms {
             return;

@@ -1,15 +1,17 @@
-//! Drives the bootstrap state machine: persists its state, sends its messages, and starts the
-//! resulting groups.
+//! Drives the bootstrap state machine: persists its state, sends its messages, and reports when the
+//! resulting groups can start.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kinfold_causality::id::NodeId;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use super::bootstrap::{
-    self, Bootstrap, BootstrapDecision, BootstrapEnv, OutgoingMessages, TargetLayout,
-};
+use super::bootstrap::{self, Bootstrap, BootstrapDecision, OutgoingMessages};
 use crate::entry::Member;
-use crate::groups::context::Job;
-use crate::groups::group::RaftGroup;
-use crate::groups::{Message, NodeId, RaftGroups};
+use crate::groups::Message;
+use crate::groups::context::{GroupContext, Job};
+use crate::groups::membership::recovery::Recovery;
 use crate::request::Rejection;
 use crate::storage::{StorageResult, StrictStoreRequest};
 
@@ -27,69 +29,114 @@ const MISMATCH_GRACE_MS: u64 = 10_000;
 
 /// A peer whose bootstrap id differs from this node's.
 #[derive(Debug)]
-pub(crate) struct MismatchedPeer {
+struct MismatchedPeer {
     since_ms: u64,
     /// When this node last sent its bootstrap decision to the peer.
     last_notified_ms: Option<u64>,
     is_reported: bool,
 }
 
-impl RaftGroups {
-    /// Handles a change of the cluster layout.
-    pub(crate) fn on_layout_changed(&mut self, target_layout: TargetLayout, is_first_seed: bool) {
-        self.ctx.partitions = target_layout.primaries.len() as u32;
-        self.bootstrap.set_target_layout(self.ctx.now_ms(), target_layout);
-        self.ctx.needs_membership_check = true;
-        self.recover_if_cloned(is_first_seed);
-        self.tick_bootstrap();
+/// A node's bootstrap state machine, with the state of its persistence and messaging.
+#[derive(Debug)]
+pub(crate) struct BootstrapDriver {
+    bootstrap: Bootstrap,
+    /// The error from decoding the stored bootstrap record. If set, the node stays passive, since
+    /// it could otherwise take part in a second bootstrap.
+    bootstrap_error: Option<String>,
+    /// Peers whose bootstrap id differs from this node's.
+    mismatched_peers: BTreeMap<NodeId, MismatchedPeer>,
+    /// Messages received before this node learned the bootstrap decision, with their arrival times.
+    early_messages: Vec<(u64, NodeId, Message)>,
+    /// The bootstrap record most recently submitted to the store.
+    last_bootstrap_record: Bytes,
+    pending_bootstrap_writes: usize,
+}
+
+impl BootstrapDriver {
+    /// Restores the bootstrap state from the stored record, if there is one.
+    pub fn new(me: Member, record: Option<&Bytes>) -> Self {
+        let (bootstrap, bootstrap_error) = match Bootstrap::new(me, record) {
+            Ok(bootstrap) => (bootstrap, None),
+            Err(error) => (Bootstrap::empty(me), Some(error)),
+        };
+        BootstrapDriver {
+            last_bootstrap_record: bootstrap.encode_record(),
+            bootstrap,
+            bootstrap_error,
+            mismatched_peers: BTreeMap::new(),
+            early_messages: Vec::new(),
+            pending_bootstrap_writes: 0,
+        }
+    }
+
+    /// Returns the bootstrap state machine.
+    pub fn state(&self) -> &Bootstrap {
+        &self.bootstrap
+    }
+
+    /// Returns the state machine for a change that is not persisted until the next [`Self::update`].
+    pub(super) fn state_mut(&mut self) -> &mut Bootstrap {
+        &mut self.bootstrap
+    }
+
+    /// Returns true if the stored bootstrap record could not be decoded.
+    pub fn is_corrupt(&self) -> bool {
+        self.bootstrap_error.is_some()
+    }
+
+    /// Buffers a message until the bootstrap decision is known, or drops it if the buffer is full.
+    pub(super) fn buffer_early_message(&mut self, now_ms: u64, from: NodeId, message: Message) {
+        if self.early_messages.len() < MAX_EARLY_MESSAGES {
+            self.early_messages.push((now_ms, from, message));
+        }
+    }
+
+    /// Removes and returns the buffered messages, with their arrival times and senders.
+    pub(super) fn take_early_messages(&mut self) -> Vec<(u64, NodeId, Message)> {
+        std::mem::take(&mut self.early_messages)
+    }
+
+    /// Records that a peer has the same bootstrap id as this node.
+    pub fn clear_mismatch(&mut self, peer: NodeId) {
+        self.mismatched_peers.remove(&peer);
     }
 
     /// Starts a bootstrap Paxos round if one is due.
-    pub(crate) fn tick_bootstrap(&mut self) {
-        let now_ms = self.ctx.now_ms();
-        let has_unapplied_bootstrap = self.has_unapplied_bootstrap()
+    pub fn tick(&mut self, ctx: &mut GroupContext, recovery: &Recovery) {
+        let now_ms = ctx.now_ms();
+        let has_unapplied_bootstrap = self.has_unapplied_bootstrap(ctx)
             && self.pending_bootstrap_writes == 0
-            && self.reload_due_ms.is_none();
+            && !recovery.is_reloading();
         if self.bootstrap.is_due(now_ms, has_unapplied_bootstrap) {
-            self.with_bootstrap(|bootstrap, rng, messages| {
+            self.update(ctx, recovery, |bootstrap, rng, messages| {
                 bootstrap.start_round(now_ms, rng, messages)
             });
         }
     }
 
     /// Returns true if the running groups predate the latest known bootstrap decision.
-    fn has_unapplied_bootstrap(&self) -> bool {
+    pub fn has_unapplied_bootstrap(&self, ctx: &GroupContext) -> bool {
         let decision = self.bootstrap.decision();
-        decision.is_some_and(|decision| decision.id != self.ctx.bootstrap_id)
-    }
-
-    /// Handles a message from a bootstrapped peer before this node knows the bootstrap decision.
-    /// Schedules an immediate Paxos round to learn the decision, and buffers the rest of the
-    /// message.
-    pub(crate) fn on_early_message(&mut self, from: NodeId, mut message: Message) {
-        let now_ms = self.ctx.now_ms();
-        self.on_bootstrap_messages(from, std::mem::take(&mut message.bootstrap));
-        self.with_bootstrap(|bootstrap, _, _| bootstrap.expedite_round(now_ms));
-        if self.early_messages.len() < MAX_EARLY_MESSAGES {
-            self.early_messages.push((now_ms, from, message));
-        }
+        decision.is_some_and(|decision| decision.id != ctx.bootstrap_id)
     }
 
     /// Runs `callback` on the bootstrap state machine, and sends the resulting messages once its
     /// state is durable.
-    pub(crate) fn with_bootstrap(
+    pub fn update(
         &mut self,
+        ctx: &mut GroupContext,
+        recovery: &Recovery,
         callback: impl FnOnce(&mut Bootstrap, &mut dyn FnMut() -> u64, &mut OutgoingMessages),
     ) {
         let mut messages = OutgoingMessages::new();
-        callback(&mut self.bootstrap, &mut self.ctx.rng, &mut messages);
+        callback(&mut self.bootstrap, &mut ctx.rng, &mut messages);
         let record = self.bootstrap.encode_record();
-        let is_current = |decision: &BootstrapDecision| decision.id == self.ctx.bootstrap_id;
+        let is_current = |decision: &BootstrapDecision| decision.id == ctx.bootstrap_id;
         let is_applied =
-            self.bootstrap.decision().is_none_or(is_current) || self.reload_due_ms.is_some();
+            self.bootstrap.decision().is_none_or(is_current) || recovery.is_reloading();
         if record == self.last_bootstrap_record && self.pending_bootstrap_writes == 0 && is_applied
         {
-            return self.ctx.send_bootstrap_messages(messages);
+            return ctx.send_bootstrap_messages(messages);
         }
         if record == self.last_bootstrap_record && messages.is_empty() {
             return;
@@ -99,112 +146,18 @@ impl RaftGroups {
         let decision = self.bootstrap.decision();
         let request = StrictStoreRequest::SaveBootstrap {
             bootstrap_record: record,
-            groups: decision.map_or_else(Vec::new, |decision| decision.groups_of(self.ctx.me)),
-            version_offset: decision.map_or(0, |decision| self.version_offset(decision)),
+            groups: decision.map_or_else(Vec::new, |decision| decision.groups_of(ctx.me)),
+            version_offset: decision.map_or(0, |decision| version_offset(ctx, decision)),
         };
-        self.ctx.submit_to_store(request, Job::SaveBootstrap(messages));
-    }
-
-    /// Returns the offset between log indexes and item versions for newly bootstrapped groups.
-    fn version_offset(&self, decision: &BootstrapDecision) -> u64 {
-        if is_planted(PlantedBug::ItemVersionRegresses) {
-            return self.ctx.now.wall_us;
-        }
-        decision.version_offset
-    }
-
-    pub(crate) fn on_bootstrap_messages(
-        &mut self,
-        from: NodeId,
-        messages: Vec<bootstrap::BootstrapMessage>,
-    ) {
-        for message in messages {
-            let message = match message {
-                bootstrap::BootstrapMessage::StatusRequest { check_id } => {
-                    self.on_status_request(from, check_id);
-                    continue;
-                }
-                bootstrap::BootstrapMessage::StatusResponse {
-                    check_id,
-                    bootstrap_id,
-                    store_id,
-                    reports,
-                } => {
-                    let is_current = bootstrap_id == self.ctx.bootstrap_id;
-                    let reports = if is_current { reports } else { Vec::new() };
-                    self.on_status_response(Member { node: from, store_id }, check_id, reports);
-                    continue;
-                }
-                message => message,
-            };
-            let wants_reports = message.requests_reports();
-            if wants_reports && (self.is_resetting() || self.has_unapplied_bootstrap()) {
-                // Ignore the request: the local replicas are being reconfigured, so a report of
-                // their state would be stale.
-                continue;
-            }
-            let env = BootstrapEnv {
-                now_us: self.ctx.time_us,
-                now_ms: self.ctx.now_ms(),
-                proposal_id: (self.ctx.rng)().max(1),
-                reports: if wants_reports { self.replica_reports() } else { Vec::new() },
-            };
-            self.with_bootstrap(|bootstrap, _, messages| {
-                bootstrap.on_message(from, message, env, messages)
-            });
-        }
-    }
-
-    /// Handles the completion or failure of writing the bootstrap record.
-    pub(crate) fn on_bootstrap_persisted(
-        &mut self,
-        messages: OutgoingMessages,
-        reply: StorageResult,
-    ) {
-        self.pending_bootstrap_writes -= 1;
-        if let Err(error) = reply {
-            // Force the next message or Paxos round to write the record again.
-            self.last_bootstrap_record.clear();
-            return self.ctx.report_store_error(&error);
-        }
-        self.ctx.send_bootstrap_messages(messages);
-        let Some(decision) = self.bootstrap.decision() else {
-            return;
-        };
-        if self.ctx.bootstrap_id == decision.id
-            || self.pending_bootstrap_writes > 0
-            || self.reload_due_ms.is_some()
-        {
-            return;
-        }
-        if self.ctx.bootstrap_id != 0 || decision.previous_id != 0 {
-            return self.reload_groups();
-        }
-        let version_offset = self.version_offset(decision);
-        for (partition, members) in decision.groups_of(self.ctx.me) {
-            let stored = RaftGroup::initial_state(partition, members, version_offset);
-            self.dormant_groups.entry(partition).or_insert(stored);
-        }
-        self.start_groups();
-    }
-
-    /// Activates the latest bootstrap decision, and processes the messages and requests that were
-    /// waiting for it.
-    pub(super) fn start_groups(&mut self) {
-        self.ctx.set_bootstrap(self.bootstrap.decision());
-        for (received_ms, from, mut message) in std::mem::take(&mut self.early_messages) {
-            message.reduce_timeouts(self.ctx.now_ms() - received_ms);
-            self.on_peer(from, message);
-        }
-        self.retry_all_requests();
+        ctx.submit_to_store(request, Job::SaveBootstrap(messages));
     }
 
     /// Handles a message from a peer with a different bootstrap id.
-    pub(crate) fn on_bootstrap_mismatch(&mut self, from: NodeId, bootstrap_id: u64) {
+    pub fn on_mismatch(&mut self, ctx: &mut GroupContext, from: NodeId, bootstrap_id: u64) {
         if bootstrap_id == 0 {
             return;
         }
-        let now_ms = self.ctx.now_ms();
+        let now_ms = ctx.now_ms();
         let peer = self.mismatched_peers.entry(from).or_insert(MismatchedPeer {
             since_ms: now_ms,
             last_notified_ms: None,
@@ -221,10 +174,10 @@ impl RaftGroups {
         // reconfiguration.
         if let Some(decision) = self.bootstrap.decision().cloned() {
             let decided = bootstrap::BootstrapMessage::Decided { decision };
-            self.ctx.send_bootstrap_messages(vec![(from, decided)]);
+            ctx.send_bootstrap_messages(vec![(from, decided)]);
         }
         if should_report {
-            self.ctx.log_fault(format!(
+            ctx.log_fault(format!(
                 "node {from} has strict tables from a different bootstrap; ignoring its messages"
             ));
         }
@@ -232,8 +185,8 @@ impl RaftGroups {
 
     /// Returns the reason why strict tables are unavailable, or `None` once the groups are
     /// bootstrapped.
-    pub fn not_ready_reason(&self) -> Option<Rejection> {
-        if self.ctx.bootstrap_id != 0 {
+    pub fn not_ready_reason(&self, ctx: &GroupContext) -> Option<Rejection> {
+        if ctx.bootstrap_id != 0 {
             return None;
         }
         if let Some(corruption) = &self.bootstrap_error {
@@ -248,4 +201,33 @@ impl RaftGroups {
              {promise_count} of {node_count} have; start the others, or remove them from the cluster"
         )))
     }
+
+    /// Handles the completion or failure of writing the bootstrap record. Returns the decision if it
+    /// is durable and the groups must now be started or reloaded.
+    pub fn on_persisted(
+        &mut self,
+        ctx: &mut GroupContext,
+        recovery: &Recovery,
+        messages: OutgoingMessages,
+        reply: StorageResult,
+    ) -> Option<&BootstrapDecision> {
+        self.pending_bootstrap_writes -= 1;
+        if let Err(error) = reply {
+            // Force the next message or Paxos round to write the record again.
+            self.last_bootstrap_record.clear();
+            ctx.report_store_error(&error);
+            return None;
+        }
+        ctx.send_bootstrap_messages(messages);
+        let is_ready = self.pending_bootstrap_writes == 0 && !recovery.is_reloading();
+        self.bootstrap.decision().filter(|decision| is_ready && decision.id != ctx.bootstrap_id)
+    }
+}
+
+/// Returns the offset between log indexes and item versions for newly bootstrapped groups.
+pub(super) fn version_offset(ctx: &GroupContext, decision: &BootstrapDecision) -> u64 {
+    if is_planted(PlantedBug::ItemVersionRegresses) {
+        return ctx.now.wall_us;
+    }
+    decision.version_offset
 }

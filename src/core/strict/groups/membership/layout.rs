@@ -19,7 +19,9 @@ use kinfold_causality::id::{NodeId, Partition};
 use crate::entry::{Member, Membership};
 use crate::groups::context::{GroupContext, Job};
 use crate::groups::group::RaftGroup;
-use crate::groups::{MemberReply, RaftGroups};
+use crate::groups::local_groups::LocalGroups;
+use crate::groups::membership::bootstrap::Bootstrap;
+use crate::groups::messages::MemberReply;
 use crate::raft;
 use crate::storage::{MissingState, StoredGroup, StrictStoreRequest};
 
@@ -126,14 +128,17 @@ impl PlacementState {
         let reported_store_id = self.store_ids.get(&member.node);
         reported_store_id.is_none_or(|store_id| *store_id == member.store_id)
     }
-}
 
-impl RaftGroups {
+    /// Returns true while the store is creating a group for this node to join.
+    pub fn is_joining(&self) -> bool {
+        !self.joining_groups.is_empty()
+    }
+
     /// Records the store id from a peer's message, and triggers a membership check if it is new.
-    pub(crate) fn record_store_id(&mut self, from: Member) {
-        let now_ms = self.ctx.now_ms();
-        let previous = self.layout.store_ids.insert(from.node, from.store_id);
-        let unconfirmed_peers = &mut self.layout.unconfirmed_peers;
+    pub fn record_store_id(&mut self, ctx: &mut GroupContext, from: Member) {
+        let now_ms = ctx.now_ms();
+        let previous = self.store_ids.insert(from.node, from.store_id);
+        let unconfirmed_peers = &mut self.unconfirmed_peers;
         if previous == Some(from.store_id) {
             let is_confirmed = |since_ms: &u64| now_ms >= since_ms + HELLO_PERIOD_MS;
             if unconfirmed_peers.get(&from.node).is_some_and(is_confirmed) {
@@ -142,61 +147,24 @@ impl RaftGroups {
             return;
         }
         unconfirmed_peers.insert(from.node, now_ms);
-        self.ctx.needs_membership_check = true;
-    }
-
-    /// Handles a hello from a peer, which may have restarted without being detected as down. Wakes
-    /// the quiescent Raft groups shared with the peer, which would otherwise never resend entries
-    /// that the peer has lost or not applied, or would keep treating the peer as leader.
-    pub(crate) fn on_hello(&mut self, node: NodeId) {
-        self.ctx.reply_to_hello(node);
-        if self.ctx.down_nodes.contains(&node) {
-            return;
-        }
-        let is_quiescent = |group: &&mut RaftGroup| group.core.raft.is_quiescent();
-        for group in self.groups.values_mut().filter(is_quiescent) {
-            let is_follower = group.core.is_leader && group.nodes().any(|member| member == node);
-            group.with_raft(&mut self.ctx, |raft, now_ms, actions| match raft.leader() {
-                Some(leader) if leader.node == node => raft.wake(now_ms, actions),
-                _ if is_follower => raft.on_node_up(now_ms, node, actions),
-                _ => {}
-            });
-        }
-    }
-
-    /// Returns the nodes to which the layout assigns a partition.
-    fn primaries(&self, partition: Partition) -> &[NodeId] {
-        let primaries = &self.bootstrap.target_layout().primaries;
-        let index = primaries.binary_search_by_key(&partition, |(partition, _)| *partition);
-        index.map_or(&[], |position| &primaries[position].1)
-    }
-
-    /// Returns the nodes that may be members of a group, most likely first.
-    pub(crate) fn candidate_nodes(&self, partition: Partition) -> Vec<NodeId> {
-        let decision = self.bootstrap.decision().into_iter();
-        let initial_members = decision.flat_map(|decision| decision.members(partition));
-        let primaries = self.primaries(partition).iter().copied();
-        let nodes = primaries.chain(initial_members.map(|member| member.node));
-        let mut seen = BTreeSet::new();
-        nodes
-            .chain(self.bootstrap.target_layout().nodes.iter().copied())
-            .filter(|node| seen.insert(*node))
-            .collect()
+        ctx.needs_membership_check = true;
     }
 
     /// Returns the membership that the layout requires for a partition. Returns `None` if the
     /// current membership already matches, or if a primary's store id is not known yet.
     fn target_membership(
         &self,
+        ctx: &GroupContext,
+        bootstrap: &Bootstrap,
         partition: Partition,
         members: &Membership,
         hosts: &[NodeId],
     ) -> Option<Membership> {
-        let (me, layout) = (self.ctx.me, &self.layout);
-        let primaries = self.primaries(partition).iter();
-        let target = primaries.map(|node| layout.resolve_member(*node, me, members));
+        let me = ctx.me;
+        let primaries = primaries(bootstrap, partition).iter();
+        let target = primaries.map(|node| self.resolve_member(*node, me, members));
         let target: Vec<Member> = target.collect::<Option<_>>()?;
-        let target = layout.substitute_witnesses(&self.ctx, partition, target, (members, hosts));
+        let target = self.substitute_witnesses(ctx, partition, target, (members, hosts));
         let is_member = target.all().any(|member| member == me);
         let is_reconciled =
             members.outgoing_voters.is_empty() && members.has_same_roles(&target) && is_member;
@@ -205,69 +173,77 @@ impl RaftGroups {
 
     /// Compares the memberships with the layout if either has changed or a retry is due, and drives
     /// a limited number of changes.
-    pub(crate) fn reconcile_layout(&mut self) {
-        let now_ms = self.ctx.now_ms();
-        let is_due = self.layout.next_check_ms.is_some_and(|next_check_ms| next_check_ms <= now_ms);
-        if self.ctx.bootstrap_id == 0 || !self.ctx.needs_membership_check && !is_due {
+    pub fn reconcile(
+        &mut self,
+        ctx: &mut GroupContext,
+        groups: &mut LocalGroups,
+        bootstrap: &Bootstrap,
+    ) {
+        let now_ms = ctx.now_ms();
+        let is_due = self.next_check_ms.is_some_and(|next_check_ms| next_check_ms <= now_ms);
+        if ctx.bootstrap_id == 0 || !ctx.needs_membership_check && !is_due {
             return;
         }
-        self.ctx.needs_membership_check = false;
-        let knows_all_store_ids = self.send_hellos();
-        let hosts = self.hosts();
-        let running = self.groups.iter();
+        ctx.needs_membership_check = false;
+        let knows_all_store_ids = self.send_hellos(ctx, bootstrap);
+        let hosts = hosts(bootstrap);
+        let running = groups.running.iter();
         let running = running.map(|(partition, group)| (*partition, group.core.raft.members()));
-        let dormant = self.dormant_groups.iter();
+        let dormant = groups.dormant.iter();
         let memberships =
             running.chain(dormant.map(|(partition, stored)| (*partition, &stored.members)));
         let pending_changes: Vec<(Partition, Membership)> = memberships
             .filter_map(|(partition, members)| {
-                Some((partition, self.target_membership(partition, members, &hosts)?))
+                Some((
+                    partition,
+                    self.target_membership(ctx, bootstrap, partition, members, &hosts)?,
+                ))
             })
             .collect();
         let incomplete_groups =
-            self.dormant_groups.iter().filter(|(_, stored)| stored.missing.is_some());
+            groups.dormant.iter().filter(|(_, stored)| stored.missing.is_some());
         for partition in incomplete_groups.map(|(partition, _)| *partition).collect::<Vec<_>>() {
-            self.with_group(partition, |group, ctx| {
+            groups.with_group(ctx, partition, |group, ctx| {
                 group.advance_snapshot(ctx);
                 group.execute_actions(ctx);
             });
         }
-        let leaders_balanced = self.rebalance_leaders(&pending_changes);
+        let leaders_balanced = self.rebalance_leaders(ctx, groups, bootstrap, &pending_changes);
         let is_done = knows_all_store_ids
             && leaders_balanced
             && pending_changes.is_empty()
-            && !self.layout.is_witness_delay_running(&self.ctx);
-        self.layout.next_check_ms = (!is_done).then_some(now_ms + LAYOUT_RETRY_MS);
+            && !self.is_witness_delay_running(ctx);
+        self.next_check_ms = (!is_done).then_some(now_ms + LAYOUT_RETRY_MS);
         let (mut changes, mut witness_changes) = (0, 0);
         for (partition, target) in pending_changes {
             let has_witnesses = |group: &RaftGroup| !group.core.raft.members().witnesses.is_empty();
             let is_witness_change = !target.witnesses.is_empty()
-                || self.groups.get(&partition).is_some_and(has_witnesses);
+                || groups.running.get(&partition).is_some_and(has_witnesses);
             let (count, limit) = if is_witness_change {
                 (&mut witness_changes, MAX_CONCURRENT_WITNESS_CHANGES)
             } else {
                 (&mut changes, MAX_CONCURRENT_MEMBERSHIP_CHANGES)
             };
             if *count < limit {
-                *count += usize::from(self.drive_membership_change(partition, &target));
+                *count +=
+                    usize::from(self.drive_membership_change(ctx, groups, partition, &target));
             }
         }
     }
 
     /// Sends a hello to each live peer whose store id is unknown or unconfirmed. Returns true if
     /// all store ids are confirmed.
-    fn send_hellos(&mut self) -> bool {
-        let me = self.ctx.me.node;
-        let nodes = self.bootstrap.target_layout().nodes.iter();
-        let layout = &self.layout;
+    fn send_hellos(&self, ctx: &mut GroupContext, bootstrap: &Bootstrap) -> bool {
+        let me = ctx.me.node;
+        let nodes = bootstrap.target_layout().nodes.iter();
         let is_known = |node: &NodeId| {
-            layout.store_ids.contains_key(node) && !layout.unconfirmed_peers.contains_key(node)
+            self.store_ids.contains_key(node) && !self.unconfirmed_peers.contains_key(node)
         };
         let is_new = |node: &&NodeId| **node != me && !is_known(node);
         let unknown_nodes: Vec<NodeId> = nodes.filter(is_new).copied().collect();
         for node in &unknown_nodes {
-            if !self.ctx.down_nodes.contains(node) {
-                self.ctx.send_hello(*node);
+            if !ctx.down_nodes.contains(node) {
+                ctx.send_hello(*node);
             }
         }
         unknown_nodes.is_empty()
@@ -275,29 +251,37 @@ impl RaftGroups {
 
     /// Transfers some groups to their preferred leaders. Returns true if no transfer remains to be
     /// started.
-    fn rebalance_leaders(&mut self, pending_changes: &[(Partition, Membership)]) -> bool {
-        let now_ms = self.ctx.now_ms();
+    fn rebalance_leaders(
+        &mut self,
+        ctx: &mut GroupContext,
+        groups: &mut LocalGroups,
+        bootstrap: &Bootstrap,
+        pending_changes: &[(Partition, Membership)],
+    ) -> bool {
+        let now_ms = ctx.now_ms();
         let (mut transfer_count, mut is_done) = (0, true);
-        let is_due = now_ms >= self.layout.next_transfer_ms;
-        let led_groups = self.groups.iter().filter(|(_, group)| group.core.is_leader);
+        let is_due = now_ms >= self.next_transfer_ms;
+        let led_groups = groups.running.iter().filter(|(_, group)| group.core.is_leader);
         for partition in led_groups.map(|(other, _)| *other).collect::<Vec<_>>() {
-            let Some(target_member) = self.preferred_transfer_target(partition) else {
+            let Some(target_member) =
+                self.preferred_transfer_target(ctx, groups, bootstrap, partition)
+            else {
                 continue;
             };
             let has_pending_change = pending_changes.iter().any(|(other, _)| *other == partition);
-            let up_since_ms = self.layout.up_since.get(&target_member.node);
+            let up_since_ms = self.up_since.get(&target_member.node);
             let is_stable = up_since_ms
                 .is_none_or(|up_since_ms| now_ms >= up_since_ms + MIN_UPTIME_FOR_TRANSFER_MS);
-            let can_transfer = self.groups[&partition].core.raft.can_transfer_to(target_member);
+            let can_transfer = groups.running[&partition].core.raft.can_transfer_to(target_member);
             let has_budget = is_due && transfer_count < MAX_LEADER_TRANSFERS_PER_PASS;
             if has_pending_change || !has_budget || !is_stable || !can_transfer {
                 is_done = false;
                 continue;
             }
             transfer_count += 1;
-            self.layout.next_transfer_ms = now_ms + LAYOUT_RETRY_MS;
-            self.layout.last_transfers.insert(partition, (target_member.node, now_ms));
-            self.with_group(partition, |group, ctx| {
+            self.next_transfer_ms = now_ms + LAYOUT_RETRY_MS;
+            self.last_transfers.insert(partition, (target_member.node, now_ms));
+            groups.with_group(ctx, partition, |group, ctx| {
                 group.with_raft(ctx, |raft, now_ms, actions| {
                     raft.transfer_leadership(now_ms, Some(target_member), actions);
                 });
@@ -308,36 +292,44 @@ impl RaftGroups {
 
     /// Returns the preferred leader of a group, or `None` if it is this node, is unavailable, or
     /// was given the leadership recently.
-    fn preferred_transfer_target(&self, partition: Partition) -> Option<Member> {
-        let preferred = *self.primaries(partition).first()?;
-        let is_available =
-            preferred != self.ctx.me.node && !self.ctx.down_nodes.contains(&preferred);
-        let voters = &self.groups.get(&partition)?.core.raft.members().voters;
+    fn preferred_transfer_target(
+        &self,
+        ctx: &GroupContext,
+        groups: &LocalGroups,
+        bootstrap: &Bootstrap,
+        partition: Partition,
+    ) -> Option<Member> {
+        let preferred = *primaries(bootstrap, partition).first()?;
+        let is_available = preferred != ctx.me.node && !ctx.down_nodes.contains(&preferred);
+        let voters = &groups.running.get(&partition)?.core.raft.members().voters;
         let target_member = *voters.iter().find(|voter| voter.node == preferred)?;
-        let up_since_ms = self.layout.up_since.get(&preferred).copied();
-        let is_cooling_down =
-            self.layout.last_transfers.get(&partition).is_some_and(|(node, at_ms)| {
-                let has_restarted = up_since_ms.is_some_and(|up_since_ms| up_since_ms > *at_ms);
-                *node == preferred
-                    && !has_restarted
-                    && self.ctx.now_ms() < at_ms + TRANSFER_COOLDOWN_MS
-            });
-        (is_available && !is_cooling_down && self.layout.has_current_store_id(&target_member))
+        let up_since_ms = self.up_since.get(&preferred).copied();
+        let is_cooling_down = self.last_transfers.get(&partition).is_some_and(|(node, at_ms)| {
+            let has_restarted = up_since_ms.is_some_and(|up_since_ms| up_since_ms > *at_ms);
+            *node == preferred && !has_restarted && ctx.now_ms() < at_ms + TRANSFER_COOLDOWN_MS
+        });
+        (is_available && !is_cooling_down && self.has_current_store_id(&target_member))
             .then_some(target_member)
     }
 
     /// Advances a group towards its target membership. Returns true if this counts towards the
     /// node's concurrency limit.
-    fn drive_membership_change(&mut self, partition: Partition, target: &Membership) -> bool {
-        let me = self.ctx.me;
-        let Some(group) = self.group(partition) else {
+    fn drive_membership_change(
+        &self,
+        ctx: &mut GroupContext,
+        groups: &mut LocalGroups,
+        partition: Partition,
+        target: &Membership,
+    ) -> bool {
+        let me = ctx.me;
+        let Some(group) = groups.get_or_start(ctx, partition) else {
             return false;
         };
         let (leader, voters) = (group.core.raft.leader(), group.core.raft.members().voters.clone());
-        let is_removed = group.core.raft.is_removed() && group.snapshot.is_some();
+        let is_removed = group.is_deleting_replica();
         let is_silent =
-            self.ctx.now_ms() > self.groups[&partition].last_used_ms + CAMPAIGN_FALLBACK_MS;
-        let (down_nodes, store_ids) = (&self.ctx.down_nodes, &self.layout.store_ids);
+            ctx.now_ms() > groups.running[&partition].last_used_ms() + CAMPAIGN_FALLBACK_MS;
+        let (down_nodes, store_ids) = (&ctx.down_nodes, &self.store_ids);
         // A node that lost its disk has a new store id, so its old member counts as down.
         let is_up = |member: &&Member| {
             let store_id = store_ids.get(&member.node).unwrap_or(&member.store_id);
@@ -347,7 +339,7 @@ impl RaftGroups {
         // concurrent membership changes.
         let can_join = |member: &Member| voters.contains(member) || is_up(&member);
         let is_leader = leader == Some(me);
-        let must_transfer = is_leader && !self.groups[&partition].has_full_state();
+        let must_transfer = is_leader && !groups.running[&partition].has_full_state();
         if is_removed || must_transfer || is_leader && !target.voters.iter().all(can_join) {
             return false;
         }
@@ -360,7 +352,7 @@ impl RaftGroups {
         // leader is down or has lost its disk.
         let failed_leader = leader.filter(|_| !has_leader).map(|leader| leader.node);
         let is_reachable = failed_leader.is_some_and(|node| !down_nodes.contains(&node));
-        self.with_group(partition, |group, ctx| {
+        groups.with_group(ctx, partition, |group, ctx| {
             group.with_raft(ctx, |raft, now_ms, actions| {
                 if let Some(node) = failed_leader {
                     raft.on_node_down(now_ms, node, actions);
@@ -392,83 +384,120 @@ impl RaftGroups {
     ///
     /// Returns true if the node now holds the group, and false if the message is ignored or the
     /// store must create the group first.
-    pub(crate) fn join(&mut self, partition: Partition, message: &raft::Message) -> bool {
+    pub fn join(
+        &mut self,
+        ctx: &mut GroupContext,
+        groups: &mut LocalGroups,
+        bootstrap: &Bootstrap,
+        partition: Partition,
+        message: &raft::Message,
+    ) -> bool {
         // Ignore partitions that do not exist: joining creates a Raft group on disk.
-        let partitions = self.ctx.partitions;
+        let partitions = ctx.partitions;
         if partitions > 0 && partition.0 >= partitions {
             return false;
         }
         // Accept a vote request only for a group that is already in the store: a node becomes a
         // voter only after responding to a leader.
-        let may_vote =
-            message.is_vote_request() && self.layout.inactive_groups.contains_key(&partition);
+        let may_vote = message.is_vote_request() && self.inactive_groups.contains_key(&partition);
         if !message.is_append_entries() && !may_vote {
             return false;
         }
         // Schedule a membership check: the leader may have addressed an earlier store id of this
         // node.
-        self.ctx.needs_membership_check = true;
-        if let Some(stored) = self.layout.inactive_groups.remove(&partition) {
-            self.dormant_groups.insert(partition, stored);
+        ctx.needs_membership_check = true;
+        if let Some(stored) = self.inactive_groups.remove(&partition) {
+            groups.dormant.insert(partition, stored);
             return true;
         }
-        if self.layout.joining_groups.insert(partition) {
+        if self.joining_groups.insert(partition) {
             let request = StrictStoreRequest::SaveBootstrap {
-                bootstrap_record: self.bootstrap.encode_record(),
+                bootstrap_record: bootstrap.encode_record(),
                 groups: vec![(partition, Membership::default())],
                 version_offset: 0,
             };
-            self.ctx.submit_to_store(request, Job::Join(partition));
+            ctx.submit_to_store(request, Job::Join(partition));
         }
         false
     }
 
     /// Handles the result of creating a group in the store for this node to join.
-    pub(crate) fn on_joined(&mut self, partition: Partition, is_stored: bool) {
-        self.layout.joining_groups.remove(&partition);
+    pub fn on_joined(&mut self, partition: Partition, is_stored: bool) {
+        self.joining_groups.remove(&partition);
         if is_stored {
             let stored = RaftGroup::initial_state(partition, Membership::default(), 0);
-            self.layout.inactive_groups.insert(partition, stored);
+            self.inactive_groups.insert(partition, stored);
         }
     }
 
     /// Removes the groups that this node has left, once their store commits have completed.
-    pub(crate) fn remove_left_groups(&mut self) {
-        for partition in std::mem::take(&mut self.ctx.left_groups) {
-            let is_idle = |group: &RaftGroup| group.commits.is_idle();
-            if !self.groups.get(&partition).is_some_and(is_idle) {
-                self.ctx.left_groups.push(partition);
+    pub fn remove_left_groups(&mut self, ctx: &mut GroupContext, groups: &mut LocalGroups) {
+        for partition in std::mem::take(&mut ctx.left_groups) {
+            let is_idle = |group: &RaftGroup| group.is_store_idle();
+            if !groups.running.get(&partition).is_some_and(is_idle) {
+                ctx.left_groups.push(partition);
                 continue;
             }
-            let Some(group) = self.groups.remove(&partition) else {
+            let Some(group) = groups.running.remove(&partition) else {
                 continue;
             };
-            redirect_parked_requests(&mut self.ctx, &group);
+            redirect_parked_requests(ctx, &group);
             let stored = StoredGroup {
                 hard_state: group.core.raft.hard_state(),
                 applied: group.core.store_applied,
                 first_index: group.core.store_applied.0 + 1,
                 ..RaftGroup::initial_state(partition, Membership::default(), 0)
             };
-            self.layout.inactive_groups.insert(partition, stored);
-            self.ctx.needs_membership_check = true;
+            self.inactive_groups.insert(partition, stored);
+            ctx.needs_membership_check = true;
         }
     }
+}
 
-    /// Returns true if no group depends on this node, so that it can be decommissioned.
-    pub fn may_leave(&self) -> bool {
-        let has_groups = !self.groups.is_empty() || !self.dormant_groups.is_empty();
-        let awaits_recovery = !self.cloned_groups.is_empty() || self.is_resetting();
-        !has_groups && !awaits_recovery && self.layout.joining_groups.is_empty()
+/// Handles a hello from a peer, which may have restarted without being detected as down. Wakes
+/// the quiescent Raft groups shared with the peer, which would otherwise never resend entries
+/// that the peer has lost or not applied, or would keep treating the peer as leader.
+pub(crate) fn on_hello(ctx: &mut GroupContext, groups: &mut LocalGroups, node: NodeId) {
+    ctx.reply_to_hello(node);
+    if ctx.down_nodes.contains(&node) {
+        return;
     }
+    let is_quiescent = |group: &&mut RaftGroup| group.core.raft.is_quiescent();
+    for group in groups.running.values_mut().filter(is_quiescent) {
+        let is_follower = group.core.is_leader && group.core.nodes().any(|member| member == node);
+        group.with_raft(ctx, |raft, now_ms, actions| match raft.leader() {
+            Some(leader) if leader.node == node => raft.wake(now_ms, actions),
+            _ if is_follower => raft.on_node_up(now_ms, node, actions),
+            _ => {}
+        });
+    }
+}
 
-    /// Returns the nodes to which the layout assigns at least one partition.
-    fn hosts(&self) -> Vec<NodeId> {
-        let primaries = self.bootstrap.target_layout().primaries.iter();
-        let nodes: BTreeSet<NodeId> =
-            primaries.flat_map(|(_, primaries)| primaries).copied().collect();
-        nodes.into_iter().collect()
-    }
+/// Returns the nodes to which the layout assigns a partition.
+fn primaries(bootstrap: &Bootstrap, partition: Partition) -> &[NodeId] {
+    let primaries = &bootstrap.target_layout().primaries;
+    let index = primaries.binary_search_by_key(&partition, |(partition, _)| *partition);
+    index.map_or(&[], |position| &primaries[position].1)
+}
+
+/// Returns the nodes that may be members of a group, most likely first.
+pub(crate) fn candidate_nodes(bootstrap: &Bootstrap, partition: Partition) -> Vec<NodeId> {
+    let decision = bootstrap.decision().into_iter();
+    let initial_members = decision.flat_map(|decision| decision.members(partition));
+    let primaries = primaries(bootstrap, partition).iter().copied();
+    let nodes = primaries.chain(initial_members.map(|member| member.node));
+    let mut seen = BTreeSet::new();
+    nodes
+        .chain(bootstrap.target_layout().nodes.iter().copied())
+        .filter(|node| seen.insert(*node))
+        .collect()
+}
+
+/// Returns the nodes to which the layout assigns at least one partition.
+fn hosts(bootstrap: &Bootstrap) -> Vec<NodeId> {
+    let primaries = bootstrap.target_layout().primaries.iter();
+    let nodes: BTreeSet<NodeId> = primaries.flat_map(|(_, primaries)| primaries).copied().collect();
+    nodes.into_iter().collect()
 }
 
 /// Redirects the requests that are parked in a group that this node has left.

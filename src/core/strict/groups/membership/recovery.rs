@@ -18,14 +18,15 @@ use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
-use super::bootstrap::{BootstrapDecision, BootstrapEnv};
+use super::bootstrap::{Bootstrap, BootstrapDecision, BootstrapEnv};
 use super::status::{ReplicaReport, is_group_available, replicas_of};
 use crate::entry::{Index, Member, Membership, Term};
 use crate::evaluate::MAX_VERSION_LEAD_US;
-use crate::groups::RaftGroups;
-use crate::groups::context::{Job, PendingCommit};
+use crate::groups::context::{GroupContext, Job, PendingCommit};
 use crate::groups::features::drop_table::PurgeScheduler;
 use crate::groups::group::RaftGroup;
+use crate::groups::local_groups::LocalGroups;
+use crate::groups::membership::layout::PlacementState;
 use crate::request::Version;
 use crate::storage::{
     Commit, GroupState, HardState, MissingState, SnapshotUpdate, StorageResult, StoredGroup,
@@ -157,7 +158,7 @@ impl BootstrapDecision {
 
 /// A group reset that has been decided but not yet persisted on this node.
 #[derive(Debug)]
-pub(crate) struct PendingReset {
+struct PendingReset {
     stored: StoredGroup,
     reset: GroupReset,
     /// True once the store has applied the whole old log.
@@ -234,7 +235,7 @@ impl PendingReset {
 
 /// Removes and returns the stored groups that predate a reset, and the cloned groups that still
 /// need one.
-pub(crate) fn extract_outdated_groups(
+fn extract_outdated_groups(
     me: Member,
     decision: Option<&BootstrapDecision>,
     stored_groups: &mut BTreeMap<Partition, StoredGroup>,
@@ -269,139 +270,156 @@ pub(crate) fn extract_outdated_groups(
     (pending_resets, cloned_groups)
 }
 
-impl RaftGroups {
-    /// Starts a forced reconfiguration without the permanently lost nodes, or cancels it for
-    /// `None`.
-    pub(crate) fn on_recover(&mut self, lost_nodes: Option<Vec<NodeId>>) {
-        let now_ms = self.ctx.now_ms();
-        if lost_nodes.is_some() {
-            let decision = self.bootstrap.decision();
-            self.earlier_resets =
-                decision.map_or_else(Vec::new, |decision| decision.resets.clone());
-        }
-        self.bootstrap.recover(now_ms, lost_nodes);
-        self.tick_bootstrap();
+/// A node's progress in executing forced reconfigurations.
+#[derive(Debug)]
+pub(crate) struct Recovery {
+    /// Groups whose forced reconfiguration is not yet persisted.
+    pending_resets: BTreeMap<Partition, PendingReset>,
+    /// Groups cloned from another cluster's disk. They stay inactive until a forced
+    /// reconfiguration.
+    cloned_groups: BTreeMap<Partition, StoredGroup>,
+    /// When to retry reloading the groups from the store. `None` unless a reload is pending.
+    reload_due_ms: Option<u64>,
+    /// The forced reconfigurations that preceded the latest recovery request.
+    earlier_resets: Vec<GroupReset>,
+}
+
+impl Recovery {
+    /// Creates the state, and moves the groups that await a reset out of `stored_groups`.
+    pub fn new(
+        me: Member,
+        decision: Option<&BootstrapDecision>,
+        stored_groups: &mut BTreeMap<Partition, StoredGroup>,
+    ) -> Self {
+        let (pending_resets, cloned_groups) = extract_outdated_groups(me, decision, stored_groups);
+        Recovery { pending_resets, cloned_groups, reload_due_ms: None, earlier_resets: Vec::new() }
     }
 
-    /// Stops the groups if this node's disk was cloned from another cluster. The first seed then
-    /// starts a forced reconfiguration, and repeats it whenever nodes join.
-    pub(super) fn recover_if_cloned(&mut self, is_first_seed: bool) {
-        if self.bootstrap.fork_if_cloned() {
-            // Cloned groups must send no messages until they are reset.
-            self.groups.clear();
-            self.dormant_groups.clear();
-            self.ctx.reset();
-            self.with_bootstrap(|_, _, _| {});
-        }
-        let decision = self.bootstrap.decision();
-        let is_clone = decision.is_some_and(|decision| decision.is_clone);
-        if is_first_seed && is_clone && !self.bootstrap.is_recovering() {
-            self.on_recover(Some(Vec::new()));
-        }
+    /// Records the resets that precede a new recovery request.
+    pub fn begin(&mut self, decision: Option<&BootstrapDecision>) {
+        self.earlier_resets = decision.map_or_else(Vec::new, |decision| decision.resets.clone());
     }
 
-    /// Returns the partitions that were reset since [`Event::Recover`](crate::groups::Event::Recover), or
-    /// `None` while the recovery is in progress.
-    pub fn recovered_partitions(&self) -> Option<Vec<Partition>> {
-        if self.bootstrap.is_recovering() || self.is_resetting() {
-            return None;
-        }
-        let decision = self.bootstrap.decision().into_iter();
-        let reset = decision.flat_map(|decision| &decision.resets);
-        let new_resets = reset.filter(|reset| !self.earlier_resets.contains(reset));
-        Some(new_resets.map(|reset| reset.group).collect())
+    /// Returns the partitions that were reset since [`Self::begin`].
+    pub fn newly_reset(&self, decision: Option<&BootstrapDecision>) -> Vec<Partition> {
+        let resets = decision.into_iter().flat_map(|decision| &decision.resets);
+        let new_resets = resets.filter(|reset| !self.earlier_resets.contains(reset));
+        new_resets.map(|reset| reset.group).collect()
+    }
+
+    /// Returns the groups that were cloned from another cluster and still need a reset.
+    pub fn cloned_groups(&self) -> impl Iterator<Item = &StoredGroup> {
+        self.cloned_groups.values()
+    }
+
+    /// Returns true while this node is reloading its groups from the store.
+    pub fn is_reloading(&self) -> bool {
+        self.reload_due_ms.is_some()
     }
 
     /// Returns true while this node is reloading its groups or persisting resets.
-    pub(crate) fn is_resetting(&self) -> bool {
+    pub fn is_resetting(&self) -> bool {
         self.reload_due_ms.is_some() || !self.pending_resets.is_empty()
     }
 
     /// Stops all groups and reloads them from the store, after a new bootstrap decision.
-    pub(super) fn reload_groups(&mut self) {
-        self.groups.clear();
-        self.dormant_groups.clear();
-        self.ctx.reset();
+    pub fn reload_groups(&mut self, ctx: &mut GroupContext, groups: &mut LocalGroups) {
+        *groups = LocalGroups::default();
+        ctx.reset();
         self.reload_due_ms = Some(u64::MAX);
-        self.ctx.submit_to_store(StrictStoreRequest::LoadNode, Job::ReloadGroups);
+        ctx.submit_to_store(StrictStoreRequest::LoadNode, Job::ReloadGroups);
     }
 
-    /// Restarts the groups from the state that the store has reloaded.
-    pub(crate) fn on_groups_reloaded(&mut self, reply: StorageResult) {
+    /// Installs the groups that the store has reloaded. Returns false if the reload failed.
+    pub fn on_groups_reloaded(
+        &mut self,
+        ctx: &mut GroupContext,
+        groups: &mut LocalGroups,
+        layout: &mut PlacementState,
+        bootstrap: &Bootstrap,
+        reply: StorageResult,
+    ) -> bool {
         let stored_node = match reply {
             Ok(StrictStoreReply::StoredNode(stored_node)) => stored_node,
-            Ok(_) => return,
+            Ok(_) => return false,
             Err(error) => {
-                self.ctx.report_store_error(&error);
-                self.reload_due_ms = Some(self.ctx.now_ms() + STORE_RETRY_MS);
-                return;
+                ctx.report_store_error(&error);
+                self.reload_due_ms = Some(ctx.now_ms() + STORE_RETRY_MS);
+                return false;
             }
         };
         self.reload_due_ms = None;
-        let groups = stored_node.groups.into_iter();
-        self.dormant_groups = groups.map(|stored| (stored.group, stored)).collect();
-        let decision = self.bootstrap.decision();
+        let stored_groups = stored_node.groups.into_iter();
+        groups.dormant = stored_groups.map(|stored| (stored.group, stored)).collect();
+        let decision = bootstrap.decision();
         (self.pending_resets, self.cloned_groups) =
-            extract_outdated_groups(self.ctx.me, decision, &mut self.dormant_groups);
-        self.ctx.purges = PurgeScheduler::new(self.dormant_groups.values());
-        self.layout.reset(&mut self.dormant_groups);
+            extract_outdated_groups(ctx.me, decision, &mut groups.dormant);
+        ctx.purges = PurgeScheduler::new(groups.dormant.values());
+        layout.reset(&mut groups.dormant);
         let local_resets = self.pending_resets.values();
         let local_resets =
-            local_resets.filter(|pending_reset| pending_reset.reset.sole_voter == self.ctx.me);
+            local_resets.filter(|pending_reset| pending_reset.reset.sole_voter == ctx.me);
         let count = local_resets.count();
         if count > 0 {
-            self.ctx.log_fault(format!(
+            ctx.log_fault(format!(
                 "{count} partitions of strict tables were recovered from this node's data, \
                  without their previous members: their last writes may be missing"
             ));
         }
-        self.start_groups();
-        self.advance_resets();
+        true
     }
 
     /// Submits the store commits of pending resets, and retries a failed reload, when due.
-    pub(crate) fn advance_resets(&mut self) {
-        let now_ms = self.ctx.now_ms();
+    pub fn advance_resets(&mut self, ctx: &mut GroupContext, groups: &mut LocalGroups) {
+        let now_ms = ctx.now_ms();
         if self.reload_due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
-            self.reload_groups();
+            self.reload_groups(ctx, groups);
         }
-        let me = self.ctx.me;
+        let me = ctx.me;
         for (group, pending_reset) in &mut self.pending_resets {
             if pending_reset.due_ms.take_if(|due_ms| *due_ms <= now_ms).is_some() {
                 let commit = StrictStoreRequest::Commit(pending_reset.next_commit(me));
-                self.ctx.submit_to_store(commit, Job::ResetGroup(*group));
+                ctx.submit_to_store(commit, Job::ResetGroup(*group));
             }
         }
     }
 
     /// Handles the completion or failure of a reset's store commit.
-    pub(crate) fn on_reset_committed(&mut self, group: Partition, reply: StorageResult) {
+    pub fn on_reset_committed(
+        &mut self,
+        ctx: &mut GroupContext,
+        groups: &mut LocalGroups,
+        layout: &mut PlacementState,
+        bootstrap: &mut Bootstrap,
+        group: Partition,
+        reply: StorageResult,
+    ) {
         let Some(pending_reset) = self.pending_resets.get_mut(&group) else {
             return;
         };
-        let now_ms = self.ctx.now.monotonic_ms;
+        let now_ms = ctx.now.monotonic_ms;
         if let Err(error) = reply {
             pending_reset.due_ms = Some(now_ms + STORE_RETRY_MS);
-            return self.ctx.report_store_error(&error);
+            return ctx.report_store_error(&error);
         }
         if !std::mem::replace(&mut pending_reset.is_applied, true) {
             pending_reset.due_ms = Some(now_ms);
-            return self.advance_resets();
+            return self.advance_resets(ctx, groups);
         }
-        let new_state = pending_reset.state_after_reset(self.ctx.me);
+        let new_state = pending_reset.state_after_reset(ctx.me);
         self.pending_resets.remove(&group);
         match new_state.missing {
-            Some(MissingState::Everything) => self.layout.mark_inactive(new_state),
+            Some(MissingState::Everything) => layout.mark_inactive(new_state),
             _ => {
-                self.ctx.purges.add(group);
-                self.dormant_groups.insert(group, new_state);
+                ctx.purges.add(group);
+                groups.dormant.insert(group, new_state);
             }
         }
-        self.ctx.needs_membership_check = true;
+        ctx.needs_membership_check = true;
         if self.pending_resets.is_empty() {
             // Run another round right away, so that the initiator learns whether the recovery is
             // complete.
-            self.bootstrap.expedite_round(now_ms);
+            bootstrap.expedite_round(now_ms);
         }
     }
 }

@@ -18,10 +18,10 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use crate::entry::{Change, Command, Index};
-use crate::groups::MemberReply;
+use crate::groups::commits::CommitPipeline;
 use crate::groups::context::{GroupContext, Job, PendingCommit, PendingRequest, RequestSender};
-use crate::groups::group::RaftGroup;
-use crate::groups::messages::SnapshotMessage;
+use crate::groups::group_core::GroupCore;
+use crate::groups::messages::{MemberReply, SnapshotMessage};
 use crate::groups::requests::reject;
 use crate::request::{Item, Rejection, RequestKind};
 use crate::storage::{SnapshotUpdate, StorageResult, StrictStoreReply, StrictStoreRequest};
@@ -62,7 +62,7 @@ enum RepairStep {
 
 /// The corrupt rows of one replica, and the state of their repair.
 #[derive(Debug)]
-pub(crate) struct RowRepair {
+struct RowRepair {
     corrupt_keys: BTreeSet<ItemKey>,
     /// The key after which the corruption scan continues. The outer `None` means that the scan is
     /// complete.
@@ -111,13 +111,13 @@ impl RowRepair {
 
     /// Returns when the row repair should continue, or `None` if the repair is finished or waiting
     /// for the store.
-    pub fn due_ms(&self) -> Option<u64> {
+    fn due_ms(&self) -> Option<u64> {
         let awaits_store = matches!(self.step, RepairStep::Scanning(_) | RepairStep::Writing(..));
         (!awaits_store && !self.is_finished()).then_some(self.due_ms)
     }
 
     /// Removes the keys that a committed entry overwrites or deletes from the repair queue.
-    pub fn on_committed(&mut self, command: &Command) {
+    fn on_committed(&mut self, command: &Command) {
         if is_planted(PlantedBug::RepairedWithStaleRow) {
             return;
         }
@@ -155,7 +155,7 @@ impl RowRepair {
 }
 
 /// Returns the key that a request accesses, or `None` if it reads many items.
-fn single_key(pending: &PendingRequest) -> Option<&ItemKey> {
+pub(crate) fn single_key(pending: &PendingRequest) -> Option<&ItemKey> {
     let is_range_read = matches!(
         pending.request.kind,
         RequestKind::Scan(_) | RequestKind::ReadChanges(_) | RequestKind::ReadHistory(..)
@@ -163,18 +163,33 @@ fn single_key(pending: &PendingRequest) -> Option<&ItemKey> {
     (!is_range_read).then_some(&pending.request.key)
 }
 
-impl RaftGroup {
+/// Repairs the corrupt rows of one group member.
+#[derive(Debug, Default)]
+pub(crate) struct RowRepairer {
+    /// The state of repairing corrupt rows, if any were found.
+    repair: Option<Box<RowRepair>>,
+    /// When this member last transferred leadership because of a row that it cannot repair.
+    last_corruption_transfer_ms: Option<u64>,
+}
+
+impl RowRepairer {
+    /// Returns when the repair should continue, or `None` if no step is scheduled.
+    pub fn due_ms(&self) -> Option<u64> {
+        self.repair.as_ref()?.due_ms()
+    }
+
+    /// Cancels the repair of the rows that a committed entry overwrites or deletes.
+    pub fn on_committed(&mut self, command: &Command) {
+        if let Some(repair) = &mut self.repair {
+            repair.on_committed(command);
+        }
+    }
+
     /// Starts or extends a repair after a corrupt row was detected. `key` identifies the row, if
     /// known.
-    pub fn on_corruption(&mut self, ctx: &mut GroupContext, key: Option<&ItemKey>) {
-        let has_others = self.nodes().any(|node| node != ctx.me.node);
-        if self.snapshot.is_some() || !has_others {
-            // Skip the repair: a snapshot is replacing all rows anyway, or there is no other
-            // replica.
-            return;
-        }
+    pub fn record_corruption(&mut self, ctx: &GroupContext, key: Option<&ItemKey>) {
         let now_ms = ctx.now_ms();
-        let repair = self.row_repair.get_or_insert_with(|| RowRepair::new(now_ms));
+        let repair = self.repair.get_or_insert_with(|| RowRepair::new(now_ms));
         let was_finished = repair.is_finished();
         repair.prune_repaired(now_ms);
         if repair.scan_cursor.is_none() && now_ms >= repair.last_scan_ms + RESCAN_COOLDOWN_MS {
@@ -185,13 +200,12 @@ impl RaftGroup {
         if was_finished && !repair.is_finished() {
             repair.last_progress_ms = now_ms;
         }
-        self.advance_row_repair(ctx);
     }
 
     /// Returns true if a repair of this key, or of any row for `None`, is pending and has not
     /// stalled.
     pub fn expects_repair(&self, ctx: &GroupContext, key: Option<&ItemKey>) -> bool {
-        let Some(repair) = &self.row_repair else {
+        let Some(repair) = &self.repair else {
             return false;
         };
         let is_pending = match key {
@@ -202,22 +216,22 @@ impl RaftGroup {
     }
 
     /// Handles a client request that hit a corrupt row: queues it until the repair, or rejects it.
-    pub fn on_unreadable(
+    pub fn queue_or_reject(
         &mut self,
+        core: &mut GroupCore,
         ctx: &mut GroupContext,
         pending: PendingRequest,
         reason: String,
     ) {
         let key = single_key(&pending).cloned();
-        self.on_corruption(ctx, key.as_ref());
         let is_pending = self.expects_repair(ctx, key.as_ref());
-        if let Some(repair) = self.row_repair.as_mut().filter(|_| is_pending) {
+        if let Some(repair) = self.repair.as_mut().filter(|_| is_pending) {
             repair.last_error = reason;
             return repair.waiting_requests.push(pending);
         }
         reject(ctx, &pending, Rejection::Storage(reason));
         let now_ms = ctx.now_ms();
-        let cannot_repair = self.row_repair.as_ref().is_some_and(|repair| match &key {
+        let cannot_repair = self.repair.as_ref().is_some_and(|repair| match &key {
             Some(key) => repair.recently_repaired.contains_key(key),
             None => repair.scan_cursor.is_none(),
         });
@@ -229,22 +243,26 @@ impl RaftGroup {
             // Transfer leadership to a replica that can read the row. The corrupt file is replaced
             // when this node restarts.
             self.last_corruption_transfer_ms = Some(now_ms);
-            self.core.raft.transfer_leadership(now_ms, None, &mut self.core.actions);
+            core.raft.transfer_leadership(now_ms, None, &mut core.actions);
         }
     }
 
-    /// Runs the next step of the row repair if it is due.
-    pub fn advance_row_repair(&mut self, ctx: &mut GroupContext) {
+    /// Runs the next step of the row repair if it is due. Returns the requests to dispatch again.
+    pub fn advance(
+        &mut self,
+        core: &GroupCore,
+        commits: &CommitPipeline,
+        ctx: &mut GroupContext,
+    ) -> Vec<PendingRequest> {
         let now_ms = ctx.now_ms();
-        let is_store_failing = self.commits.is_store_failing();
-        let fetch_attempts = self.row_repair.as_ref().map_or(0, |repair| repair.fetch_attempts);
-        let source = self.choose_source_replica(ctx, fetch_attempts);
-        let Some(repair) = &mut self.row_repair else {
-            return;
+        let is_store_failing = commits.is_store_failing();
+        let Some(repair) = &mut self.repair else {
+            return Vec::new();
         };
         if repair.due_ms().is_none_or(|due_ms| now_ms < due_ms) {
-            return;
+            return Vec::new();
         }
+        let source = core.choose_source_replica(ctx, repair.fetch_attempts);
         let cannot_repair =
             source.is_none() || now_ms >= repair.last_progress_ms + MAX_REPAIR_WAIT_MS;
         if cannot_repair && !repair.corrupt_keys.is_empty() {
@@ -254,14 +272,14 @@ impl RaftGroup {
             }
         }
         let rpc_id = (ctx.rng)();
-        let group = self.core.id;
+        let group = core.id;
         match (repair.corrupt_keys.first().cloned(), repair.scan_cursor.clone(), source) {
             _ if is_store_failing => repair.pause(ctx, FETCH_TIMEOUT_MS),
             (Some(key), _, Some(source)) => {
                 repair.fetch_attempts += 1;
                 repair.step = RepairStep::Fetching(rpc_id, key.clone());
                 repair.due_ms = now_ms + FETCH_TIMEOUT_MS;
-                let applied = self.core.commit_index;
+                let applied = core.commit_index;
                 let request = SnapshotMessage::RowRequest { rpc_id, key, applied };
                 ctx.send_snapshot_message(source, group, request);
             }
@@ -271,25 +289,22 @@ impl RaftGroup {
                 let scan = StrictStoreRequest::FindCorruptRows { group, after };
                 ctx.submit_to_store(scan, Job::FindCorruptRows(group, rpc_id));
             }
-            (None, None, _) => {
-                for pending in repair.release(None) {
-                    self.dispatch_request(ctx, pending);
-                }
-            }
+            (None, None, _) => return repair.release(None),
         }
+        Vec::new()
     }
 
-    /// Handles a batch of results from the corruption scan.
+    /// Handles a batch of results from the corruption scan. Returns false for a stale reply.
     pub fn on_corruption_scan(
         &mut self,
-        ctx: &mut GroupContext,
+        ctx: &GroupContext,
         step_id: u64,
         reply: StorageResult,
-    ) {
-        let repair = self.row_repair.as_mut();
+    ) -> bool {
+        let repair = self.repair.as_mut();
         let Some(repair) = repair.filter(|repair| repair.step == RepairStep::Scanning(step_id))
         else {
-            return;
+            return false;
         };
         repair.pause(ctx, REPAIR_STEP_DELAY_MS);
         repair.last_scan_ms = ctx.now_ms();
@@ -303,13 +318,19 @@ impl RaftGroup {
             // Abandon the scan. The next read of a corrupt row restarts it.
             _ => None,
         };
-        self.advance_row_repair(ctx);
-        self.execute_actions(ctx);
+        true
     }
 
     /// Overwrites a corrupt row with the copy fetched from another replica.
-    pub fn on_row_fetched(&mut self, ctx: &mut GroupContext, rpc_id: u64, row: FetchedRow) {
-        let Some(repair) = &mut self.row_repair else {
+    pub fn on_row_fetched(
+        &mut self,
+        core: &GroupCore,
+        commits: &mut CommitPipeline,
+        ctx: &mut GroupContext,
+        rpc_id: u64,
+        row: FetchedRow,
+    ) {
+        let Some(repair) = &mut self.repair else {
             return;
         };
         let RepairStep::Fetching(expected_rpc_id, key) = &repair.step else {
@@ -327,73 +348,46 @@ impl RaftGroup {
         }
         let step_id = (ctx.rng)();
         repair.step = RepairStep::Writing(step_id, key);
-        self.flush_commit(ctx);
-        let mut batch = PendingCommit::new(self.core.id);
+        commits.flush(core, ctx);
+        let mut batch = PendingCommit::new(core.id);
         batch.commit.snapshot_update = Some(Box::new(update));
         batch.commit.can_defer_sync = false;
         ctx.submit_to_store(
             StrictStoreRequest::Commit(batch.commit),
-            Job::WriteRepairedRow(self.core.id, step_id),
+            Job::WriteRepairedRow(core.id, step_id),
         );
     }
 
-    /// Handles the completion or failure of a repair write, and retries the requests that waited
-    /// for it.
-    pub fn on_row_repaired(&mut self, ctx: &mut GroupContext, step: u64) {
-        let Some(repair) = &mut self.row_repair else {
-            return;
-        };
+    /// Handles the completion or failure of a repair write. Returns the requests that waited for
+    /// it, or `None` for a stale reply.
+    pub fn on_row_repaired(
+        &mut self,
+        ctx: &GroupContext,
+        step: u64,
+    ) -> Option<Vec<PendingRequest>> {
+        let repair = self.repair.as_mut()?;
         let key = match &repair.step {
             RepairStep::Writing(step_id, key) if *step_id == step => key.clone(),
-            _ => return,
+            _ => return None,
         };
         repair.pause(ctx, 0);
         (repair.last_progress_ms, repair.fetch_attempts) = (ctx.now_ms(), 0);
         repair.corrupt_keys.remove(&key);
         let released_requests = repair.release(Some(&key));
         repair.recently_repaired.insert(key, repair.last_progress_ms);
-        for pending in released_requests {
-            self.dispatch_request(ctx, pending);
-        }
-        self.advance_row_repair(ctx);
-        self.execute_actions(ctx);
-    }
-
-    /// Serves a row to a peer whose own copy is corrupt, provided that the local store has applied
-    /// the log up to index `applied`.
-    pub fn on_row_request(
-        &mut self,
-        ctx: &mut GroupContext,
-        (from, rpc_id): (NodeId, u64),
-        key: ItemKey,
-        applied: Index,
-    ) {
-        let is_recent_enough =
-            self.core.store_applied.0 >= applied || is_planted(PlantedBug::RepairedWithStaleRow);
-        if self.snapshot.is_some() || !is_recent_enough {
-            let row = FetchedRow::Unavailable;
-            return ctx.send_snapshot_message(
-                from,
-                self.core.id,
-                SnapshotMessage::RowResponse { rpc_id, row },
-            );
-        }
-        let group = self.core.id;
-        let read = StrictStoreRequest::Read { group, key: key.clone(), request_id: None };
-        let to = RequestSender { node: from, rpc_id };
-        ctx.submit_to_store(read, Job::ReadRowForPeer { group, key, to });
+        Some(released_requests)
     }
 
     /// Cancels the repair because a snapshot is replacing all rows. A late repair could resurrect
     /// an item that the snapshot no longer contains.
-    pub fn cancel_row_repair(&mut self, ctx: &mut GroupContext) {
-        self.redirect_repair_waiters(ctx, None);
-        self.row_repair = None;
+    pub fn cancel(&mut self, ctx: &mut GroupContext) {
+        self.redirect_waiters(ctx, None);
+        self.repair = None;
     }
 
     /// Redirects the requests that are waiting for a repair to the next leader.
-    pub fn redirect_repair_waiters(&mut self, ctx: &mut GroupContext, leader: Option<NodeId>) {
-        let Some(repair) = &mut self.row_repair else {
+    pub fn redirect_waiters(&mut self, ctx: &mut GroupContext, leader: Option<NodeId>) {
+        let Some(repair) = &mut self.repair else {
             return;
         };
         for pending in repair.release(None) {
@@ -401,6 +395,32 @@ impl RaftGroup {
             ctx.reply(pending.sender, reply);
         }
     }
+}
+
+/// Serves a row to a peer whose own copy is corrupt, provided that the local store has applied
+/// the log up to index `applied`.
+pub(crate) fn on_row_request(
+    core: &GroupCore,
+    ctx: &mut GroupContext,
+    (from, rpc_id): (NodeId, u64),
+    key: ItemKey,
+    applied: Index,
+    is_receiving_snapshot: bool,
+) {
+    let is_recent_enough =
+        core.store_applied.0 >= applied || is_planted(PlantedBug::RepairedWithStaleRow);
+    if is_receiving_snapshot || !is_recent_enough {
+        let row = FetchedRow::Unavailable;
+        return ctx.send_snapshot_message(
+            from,
+            core.id,
+            SnapshotMessage::RowResponse { rpc_id, row },
+        );
+    }
+    let group = core.id;
+    let read = StrictStoreRequest::Read { group, key: key.clone(), request_id: None };
+    let to = RequestSender { node: from, rpc_id };
+    ctx.submit_to_store(read, Job::ReadRowForPeer { group, key, to });
 }
 
 /// Sends the result of a row read to the repairing replica. `reply` is `None` if the result is

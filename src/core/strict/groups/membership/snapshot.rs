@@ -15,29 +15,29 @@
 //! it needs compacted entries, it installs the group state without items and follows the log from
 //! there.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use crate::entry::{Entry, Index};
+use crate::entry::{Entry, Index, Term};
+use crate::groups::commits::CommitPipeline;
 use crate::groups::context::{GroupContext, Job, PendingCommit};
-use crate::groups::features::audit;
-use crate::groups::features::derived::PendingDerivations;
-use crate::groups::features::drop_table::GroupPurge;
-use crate::groups::group::RaftGroup;
+use crate::groups::group_core::GroupCore;
+use crate::groups::membership::row_repair::RowRepairer;
 use crate::groups::messages::SnapshotMessage;
+use crate::groups::requests::dedup::DedupUsage;
 use crate::groups::requests::overlay::WriteOverlay;
 use crate::raft;
 use crate::storage::{
     GroupState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate, StorageResult,
-    StrictStoreReply, StrictStoreRequest,
+    StoredGroup, StrictStoreReply, StrictStoreRequest,
 };
 
 /// How many groups of a node receive snapshots concurrently. Enough to transfer many small groups
 /// within seconds, without filling the disk queues.
-pub(crate) const MAX_CONCURRENT_SNAPSHOTS: usize = 8;
+const MAX_CONCURRENT_SNAPSHOTS: usize = 8;
 /// The size of a snapshot page: a few milliseconds of disk or network time.
 pub(crate) const SNAPSHOT_PAGE_BYTES: usize = 256 << 10;
 /// How many items of a discarded replica are deleted per store commit.
@@ -66,7 +66,7 @@ enum SnapshotStep {
 
 /// The receiver's state of a snapshot transfer.
 #[derive(Debug)]
-pub(crate) struct SnapshotTransfer {
+struct SnapshotTransfer {
     /// The data still missing once all in-flight commits complete, or `None` if they complete the
     /// replica.
     missing: Option<MissingState>,
@@ -103,7 +103,7 @@ pub(crate) struct SnapshotTransfer {
 }
 
 impl SnapshotTransfer {
-    pub fn new(missing: MissingState, submitted_index: Index) -> Box<Self> {
+    fn new(missing: MissingState, submitted_index: Index) -> Box<Self> {
         let apply_limit = match missing {
             MissingState::Entries { .. } => Index::MAX,
             _ => submitted_index,
@@ -129,18 +129,14 @@ impl SnapshotTransfer {
     }
 
     /// Returns when the transfer's timer fires, or `None` if it is idle or waiting for the store.
-    pub fn due_ms(&self) -> Option<u64> {
+    fn due_ms(&self) -> Option<u64> {
         let awaits_store = matches!(self.step, SnapshotStep::AwaitingStore(_));
         (!awaits_store && !self.is_idle_witness).then_some(self.due_ms)
     }
 
     /// Buffers committed entries, and returns the entries that may be applied now. A witness
     /// (log-only voter) may apply all entries immediately.
-    pub fn buffer_entries(
-        &mut self,
-        entries: Vec<Arc<Entry>>,
-        is_witness: bool,
-    ) -> Vec<Arc<Entry>> {
+    fn buffer_entries(&mut self, entries: Vec<Arc<Entry>>, is_witness: bool) -> Vec<Arc<Entry>> {
         self.buffered_bytes += entries.iter().map(|entry| raft::size_bytes(entry)).sum::<usize>();
         self.buffered_entries.extend(entries);
         if is_witness {
@@ -205,98 +201,158 @@ impl SnapshotTransfer {
     }
 }
 
-impl RaftGroup {
-    /// Returns true if this replica has all items and may serve reads.
-    pub fn has_full_state(&self) -> bool {
-        self.snapshot.is_none() || is_planted(PlantedBug::ServesWithoutFullState)
+/// Limits how many groups of a node receive snapshots concurrently.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotSlots {
+    holders: BTreeSet<Partition>,
+}
+
+impl SnapshotSlots {
+    /// Acquires or keeps a snapshot transfer slot for the group. Returns false if all slots are
+    /// taken.
+    fn try_acquire(&mut self, group: Partition) -> bool {
+        let has_slot =
+            self.holders.len() < MAX_CONCURRENT_SNAPSHOTS || self.holders.contains(&group);
+        if has_slot {
+            self.holders.insert(group);
+        }
+        has_slot
+    }
+
+    fn release(&mut self, group: Partition) {
+        self.holders.remove(&group);
+    }
+}
+
+/// The parts of a group member that a snapshot transfer reads or updates.
+pub(crate) struct SnapshotEnv<'a> {
+    pub core: &'a mut GroupCore,
+    pub commits: &'a mut CommitPipeline,
+    pub row_repair: &'a mut RowRepairer,
+    pub dedup_usage: &'a mut DedupUsage,
+    /// When the member last received a request or a message.
+    pub last_used_ms: u64,
+}
+
+/// Receives snapshots for one group member, and deletes its replica when it leaves.
+#[derive(Debug)]
+pub(crate) struct SnapshotReceiver {
+    /// The incoming snapshot transfer, or `None` if this replica has full state.
+    transfer: Option<Box<SnapshotTransfer>>,
+    /// True if this member is leaving the group and must send no more messages.
+    is_leaving: bool,
+}
+
+impl SnapshotReceiver {
+    /// Creates the receiver, which resumes a transfer if the stored replica is incomplete.
+    pub fn new(stored: &StoredGroup) -> Self {
+        let transfer =
+            stored.missing.clone().map(|missing| SnapshotTransfer::new(missing, stored.applied.0));
+        SnapshotReceiver { transfer, is_leaving: false }
+    }
+
+    /// Returns true if a transfer is in progress, which is always the case on a witness.
+    pub fn is_active(&self) -> bool {
+        self.transfer.is_some()
+    }
+
+    /// Returns true if this member is leaving the group and must send no more messages.
+    pub fn is_leaving(&self) -> bool {
+        self.is_leaving
+    }
+
+    /// Returns when the transfer should continue, or `None` if no step is scheduled.
+    pub fn due_ms(&self) -> Option<u64> {
+        self.transfer.as_ref()?.due_ms()
+    }
+
+    /// Returns the committed entries that the store may apply now, and buffers the rest.
+    pub fn on_committed(&mut self, core: &GroupCore, entries: Vec<Arc<Entry>>) -> Vec<Arc<Entry>> {
+        let is_witness = self.is_active() && self.is_witness(core) == Some(true);
+        match &mut self.transfer {
+            Some(transfer) => transfer.buffer_entries(entries, is_witness),
+            None => entries,
+        }
     }
 
     /// Returns whether this member is a witness, or `None` if that is not known yet.
-    pub fn is_witness(&self) -> Option<bool> {
-        let from_log = self.core.raft.is_witness();
-        match self.snapshot.as_ref().and_then(|transfer| transfer.announced_witness_role) {
+    fn is_witness(&self, core: &GroupCore) -> Option<bool> {
+        let from_log = core.raft.is_witness();
+        match self.transfer.as_ref().and_then(|transfer| transfer.announced_witness_role) {
             // Prefer the role that the leader announced: a lagging local log may describe an
             // earlier membership.
-            Some((index, from_leader)) if from_log.is_none() || self.core.commit_index < index => {
+            Some((index, from_leader)) if from_log.is_none() || core.commit_index < index => {
                 Some(from_leader)
             }
             _ => from_log,
         }
     }
 
-    /// Handles a snapshot or row repair message from another member.
-    pub fn on_snapshot_message(
-        &mut self,
+    /// Reads a page for another member, if this replica is complete and has applied index `applied`.
+    pub fn on_page_request(
+        &self,
+        core: &GroupCore,
         ctx: &mut GroupContext,
-        from: NodeId,
-        message: SnapshotMessage,
+        (from, rpc_id): (NodeId, u64),
+        cursor: SnapshotCursor,
+        applied: Index,
     ) {
-        self.last_used_ms = ctx.now_ms();
-        match message {
-            SnapshotMessage::NeedsSnapshot { applied, is_witness } => {
-                if !self.core.raft.has_entry(applied) {
-                    self.discard_replica(ctx);
-                    if let Some(transfer) = &mut self.snapshot {
-                        transfer.announced_witness_role = Some((applied.0, is_witness));
-                        // Never clear the flag here: a page without items may be in flight, and
-                        // must not be mistaken for a complete snapshot.
-                        transfer.needs_state_only |= is_witness;
-                    }
-                    self.advance_snapshot(ctx);
-                }
-            }
-            SnapshotMessage::PageRequest { rpc_id, from: cursor, applied } => {
-                let is_member = self.nodes().any(|node| node == from);
-                let is_recent_enough = self.core.store_applied.0 >= applied
-                    || is_planted(PlantedBug::StaleSnapshotPageApplied);
-                if self.snapshot.is_none() && is_member && is_recent_enough {
-                    let page = StrictStoreRequest::ReadSnapshotPage {
-                        group: self.core.id,
-                        from: cursor,
-                        max_bytes: SNAPSHOT_PAGE_BYTES,
-                    };
-                    let group = self.core.id;
-                    let to = from;
-                    ctx.submit_to_store(page, Job::ReadSnapshotPage { group, to, rpc_id });
-                }
-            }
-            SnapshotMessage::PageResponse { rpc_id, page } => {
-                let comparison = self.audit_comparison.as_deref_mut();
-                if let Some(page) = audit::accept_page(comparison, &self.core, from, rpc_id, *page)
-                {
-                    self.on_snapshot_page(ctx, rpc_id, page);
-                }
-            }
-            SnapshotMessage::RowRequest { rpc_id, key, applied } => {
-                if self.nodes().any(|node| node == from) {
-                    self.on_row_request(ctx, (from, rpc_id), key, applied);
-                }
-            }
-            SnapshotMessage::RowResponse { rpc_id, row } => self.on_row_fetched(ctx, rpc_id, row),
+        let is_member = core.nodes().any(|node| node == from);
+        let is_recent_enough =
+            core.store_applied.0 >= applied || is_planted(PlantedBug::StaleSnapshotPageApplied);
+        if self.transfer.is_none() && is_member && is_recent_enough {
+            let page = StrictStoreRequest::ReadSnapshotPage {
+                group: core.id,
+                from: cursor,
+                max_bytes: SNAPSHOT_PAGE_BYTES,
+            };
+            let group = core.id;
+            let to = from;
+            ctx.submit_to_store(page, Job::ReadSnapshotPage { group, to, rpc_id });
         }
-        self.execute_actions(ctx);
+    }
+
+    /// Restarts the transfer at the leader's request, unless the local log contains `applied`.
+    pub fn on_needs_snapshot(
+        &mut self,
+        env: &mut SnapshotEnv<'_>,
+        ctx: &mut GroupContext,
+        applied: (Index, Term),
+        is_witness: bool,
+    ) {
+        if !env.core.raft.has_entry(applied) {
+            self.discard_replica(env, ctx);
+            if let Some(transfer) = &mut self.transfer {
+                transfer.announced_witness_role = Some((applied.0, is_witness));
+                // Never clear the flag here: a page without items may be in flight, and
+                // must not be mistaken for a complete snapshot.
+                transfer.needs_state_only |= is_witness;
+            }
+            self.advance(env, ctx);
+        }
     }
 
     /// Marks the local replica as unusable, and restarts the snapshot transfer from the beginning.
-    fn discard_replica(&mut self, ctx: &mut GroupContext) {
+    fn discard_replica(&mut self, env: &mut SnapshotEnv<'_>, ctx: &mut GroupContext) {
         let is_discarded = |transfer: &SnapshotTransfer| {
             matches!(transfer.missing, Some(MissingState::Everything))
         };
-        if self.snapshot.as_deref().is_some_and(is_discarded) {
+        if self.transfer.as_deref().is_some_and(is_discarded) {
             return;
         }
-        self.cancel_row_repair(ctx);
-        let mut transfer = SnapshotTransfer::new(MissingState::Everything, self.core.commit_index);
-        if let Some(previous) = self.snapshot.take() {
+        env.row_repair.cancel(ctx);
+        let mut transfer = SnapshotTransfer::new(MissingState::Everything, env.core.commit_index);
+        if let Some(previous) = self.transfer.take() {
             transfer.submitted_index = previous.submitted_index;
             transfer.buffered_entries = previous.buffered_entries;
             transfer.buffered_bytes = previous.buffered_bytes;
         }
-        self.snapshot = Some(transfer);
+        self.transfer = Some(transfer);
         let now_ms = ctx.now_ms();
-        self.core.raft.set_has_full_state(now_ms, false, &mut self.core.actions);
+        env.core.raft.set_has_full_state(now_ms, false, &mut env.core.actions);
         // Persist that the replica is incomplete before deleting any row.
         self.commit_snapshot_update(
+            env,
             ctx,
             SnapshotUpdate { missing: Some(MissingState::Everything), ..SnapshotUpdate::default() },
             None,
@@ -304,18 +360,18 @@ impl RaftGroup {
     }
 
     /// Advances the snapshot transfer, if there is one and its next step is due.
-    pub fn advance_snapshot(&mut self, ctx: &mut GroupContext) {
-        if self.core.raft.is_removed() {
-            self.discard_replica(ctx);
+    pub fn advance(&mut self, env: &mut SnapshotEnv<'_>, ctx: &mut GroupContext) {
+        if env.core.raft.is_removed() {
+            self.discard_replica(env, ctx);
         }
-        let is_removed = self.is_removed_or_orphaned(ctx);
-        let is_witness = self.is_witness();
+        let is_removed = is_removed_or_orphaned(env, ctx);
+        let is_witness = self.is_witness(env.core);
         let has_partial_data =
             |transfer: &SnapshotTransfer| transfer.missing != Some(MissingState::Everything);
-        if is_witness == Some(true) && self.snapshot.as_deref().is_some_and(has_partial_data) {
-            self.discard_replica(ctx);
+        if is_witness == Some(true) && self.transfer.as_deref().is_some_and(has_partial_data) {
+            self.discard_replica(env, ctx);
         }
-        let Some(transfer) = &mut self.snapshot else {
+        let Some(transfer) = &mut self.transfer else {
             return;
         };
         let is_witness_ready = is_witness == Some(true)
@@ -324,7 +380,7 @@ impl RaftGroup {
             && !is_removed;
         if is_witness_ready && transfer.step == SnapshotStep::Idle {
             transfer.is_idle_witness = true;
-            ctx.active_snapshots.remove(&self.core.id);
+            ctx.snapshot_slots.release(env.core.id);
             return;
         }
         if std::mem::take(&mut transfer.is_idle_witness) {
@@ -337,26 +393,27 @@ impl RaftGroup {
             // The source timed out, so release the transfer slot to a waiting group.
             transfer.failed_attempts += 1;
             transfer.source = None;
-            ctx.active_snapshots.remove(&self.core.id);
+            ctx.snapshot_slots.release(env.core.id);
             return transfer.pause(ctx, 2 * RETRY_DELAY_MS);
         }
         if !transfer.needs_transfer_slot(is_witness.filter(|_| !is_removed)) {
-            ctx.active_snapshots.remove(&self.core.id);
-        } else if !ctx.try_acquire_snapshot_slot(self.core.id) {
+            ctx.snapshot_slots.release(env.core.id);
+        } else if !ctx.snapshot_slots.try_acquire(env.core.id) {
             return transfer.pause(ctx, RETRY_DELAY_MS);
         }
-        self.run_snapshot_step(ctx, is_witness, is_removed);
+        self.run_snapshot_step(env, ctx, is_witness, is_removed);
     }
 
     /// Executes the next step of the snapshot transfer. A removed member deletes its rows and then
     /// leaves.
     fn run_snapshot_step(
         &mut self,
+        env: &mut SnapshotEnv<'_>,
         ctx: &mut GroupContext,
         is_witness: Option<bool>,
         is_removed: bool,
     ) {
-        let Some(transfer) = &mut self.snapshot else {
+        let Some(transfer) = &mut self.transfer else {
             return;
         };
         match transfer.missing {
@@ -364,9 +421,8 @@ impl RaftGroup {
             Some(MissingState::Everything) if !transfer.is_cleared => {
                 let rpc_id = (ctx.rng)();
                 transfer.step = SnapshotStep::AwaitingStore(rpc_id);
-                transfer.was_store_caught_up =
-                    self.core.store_applied.0 >= transfer.submitted_index;
-                let group = self.core.id;
+                transfer.was_store_caught_up = env.core.store_applied.0 >= transfer.submitted_index;
+                let group = env.core.id;
                 let limit = if is_planted(PlantedBug::SnapshotKeepsOldItems) {
                     0
                 } else {
@@ -377,53 +433,45 @@ impl RaftGroup {
                     Job::ListKeysToDelete(group, rpc_id),
                 );
             }
-            Some(MissingState::Everything) if is_removed => self.leave(ctx),
+            Some(MissingState::Everything) if is_removed => self.leave(env, ctx),
             // Wait for the leader to announce whether this member is a witness (log-only voter).
             // Request the group state after a timeout, in case the member has discarded the
             // membership entry.
             Some(MissingState::Everything) if is_witness.is_none() => {
                 transfer.role_wait_ms = (transfer.role_wait_ms + RETRY_DELAY_MS) % PAGE_TIMEOUT_MS;
-                if transfer.role_wait_ms == 0 && self.core.raft.leader().is_some() {
-                    self.request_snapshot_page(ctx)
+                if transfer.role_wait_ms == 0 && env.core.raft.leader().is_some() {
+                    self.request_snapshot_page(env, ctx)
                 } else {
                     transfer.pause(ctx, RETRY_DELAY_MS)
                 }
             }
             Some(MissingState::Entries { catch_up_index }) => {
-                if self.core.store_applied.0 >= catch_up_index {
+                if env.core.store_applied.0 >= catch_up_index {
                     transfer.missing = None;
-                    self.commit_snapshot_update(ctx, SnapshotUpdate::default(), None);
+                    self.commit_snapshot_update(env, ctx, SnapshotUpdate::default(), None);
                 } else {
                     transfer.pause(ctx, RETRY_DELAY_MS);
                 }
             }
-            Some(_) => self.request_snapshot_page(ctx),
+            Some(_) => self.request_snapshot_page(env, ctx),
         }
     }
 
-    /// Returns true if this member was removed, or never learned the membership and has lost
-    /// contact with the group.
-    fn is_removed_or_orphaned(&self, ctx: &GroupContext) -> bool {
-        let has_no_peers =
-            self.core.raft.members().voters.is_empty() && self.core.raft.leader().is_none();
-        let is_orphaned = has_no_peers && ctx.now_ms() > self.last_used_ms + ORPHAN_TIMEOUT_MS;
-        self.core.raft.is_removed() || is_orphaned
-    }
-
     /// Leaves the group, keeping only the state needed to vote safely if this node rejoins.
-    fn leave(&mut self, ctx: &mut GroupContext) {
+    fn leave(&mut self, env: &mut SnapshotEnv<'_>, ctx: &mut GroupContext) {
         let forgets_commit = is_planted(PlantedBug::RemovedMemberLosesLogPosition);
         let state = GroupState {
             applied: if forgets_commit {
-                self.core.store_applied
+                env.core.store_applied
             } else {
-                self.core.raft.last_known_committed().max(self.core.store_applied)
+                env.core.raft.last_known_committed().max(env.core.store_applied)
             },
             dedup_horizon_us: u64::MAX,
             ..GroupState::default()
         };
         self.is_leaving = true;
         self.commit_snapshot_update(
+            env,
             ctx,
             SnapshotUpdate {
                 state: Some((state, false)),
@@ -434,26 +482,11 @@ impl RaftGroup {
         );
     }
 
-    /// Picks the live replica to fetch from: first the leader, then each other member in turn.
-    /// Returns `None` if all are down.
-    pub(super) fn choose_source_replica(
-        &self,
-        ctx: &GroupContext,
-        failed_attempts: usize,
-    ) -> Option<NodeId> {
-        let is_eligible = |node: &NodeId| *node != ctx.me.node && !ctx.down_nodes.contains(node);
-        let leader = self.core.raft.leader().map(|leader| leader.node);
-        let mut candidates: Vec<NodeId> = leader.into_iter().chain(self.nodes()).collect();
-        candidates.retain(is_eligible);
-        let count = candidates.len().max(1);
-        candidates.get(failed_attempts % count).copied()
-    }
-
-    fn request_snapshot_page(&mut self, ctx: &mut GroupContext) {
-        let failed_attempts = self.snapshot.as_ref().map_or(0, |transfer| transfer.failed_attempts);
-        let source = self.choose_source_replica(ctx, failed_attempts);
-        let is_witness = self.is_witness() != Some(false);
-        let Some(transfer) = &mut self.snapshot else {
+    fn request_snapshot_page(&mut self, env: &mut SnapshotEnv<'_>, ctx: &mut GroupContext) {
+        let failed_attempts = self.transfer.as_ref().map_or(0, |transfer| transfer.failed_attempts);
+        let source = env.core.choose_source_replica(ctx, failed_attempts);
+        let is_witness = self.is_witness(env.core) != Some(false);
+        let Some(transfer) = &mut self.transfer else {
             return;
         };
         transfer.needs_state_only = is_witness;
@@ -461,7 +494,7 @@ impl RaftGroup {
             (transfer.source, transfer.dedup_cursor) = (source, 0);
         }
         let Some(source) = transfer.source else {
-            ctx.active_snapshots.remove(&self.core.id);
+            ctx.snapshot_slots.release(env.core.id);
             return transfer.pause(ctx, PAGE_TIMEOUT_MS);
         };
         let from = match &transfer.missing {
@@ -479,22 +512,23 @@ impl RaftGroup {
         transfer.due_ms = ctx.now_ms() + PAGE_TIMEOUT_MS;
         let request =
             SnapshotMessage::PageRequest { rpc_id, from, applied: transfer.submitted_index };
-        ctx.send_snapshot_message(source, self.core.id, request);
+        ctx.send_snapshot_message(source, env.core.id, request);
     }
 
     /// Deletes the next batch of old items that the store has listed, or continues the transfer if
-    /// none remain.
+    /// none remain. Returns false for a stale reply.
     pub fn on_keys_to_delete(
         &mut self,
+        env: &mut SnapshotEnv<'_>,
         ctx: &mut GroupContext,
         step_id: u64,
         reply: StorageResult,
-    ) {
-        let transfer = self.snapshot.as_mut();
+    ) -> bool {
+        let transfer = self.transfer.as_mut();
         let Some(transfer) =
             transfer.filter(|transfer| transfer.step == SnapshotStep::AwaitingStore(step_id))
         else {
-            return;
+            return false;
         };
         transfer.pause(ctx, 0);
         match reply {
@@ -503,56 +537,65 @@ impl RaftGroup {
                 if !transfer.is_cleared {
                     transfer.pause(ctx, RETRY_DELAY_MS);
                 }
-                self.advance_snapshot(ctx);
+                self.advance(env, ctx);
             }
-            Ok(StrictStoreReply::Keys(keys)) => self.delete_old_items(ctx, keys),
+            Ok(StrictStoreReply::Keys(keys)) => self.delete_old_items(env, ctx, keys),
             _ => transfer.pause(ctx, PAGE_TIMEOUT_MS),
         }
-        self.execute_actions(ctx);
+        true
     }
 
-    fn delete_old_items(&mut self, ctx: &mut GroupContext, keys: Vec<ItemKey>) {
+    fn delete_old_items(
+        &mut self,
+        env: &mut SnapshotEnv<'_>,
+        ctx: &mut GroupContext,
+        keys: Vec<ItemKey>,
+    ) {
         let update = SnapshotUpdate {
             deleted_keys: keys,
             missing: Some(MissingState::Everything),
             ..SnapshotUpdate::default()
         };
-        self.commit_snapshot_update(ctx, update, None);
+        self.commit_snapshot_update(env, ctx, update, None);
     }
 
-    fn on_snapshot_page(&mut self, ctx: &mut GroupContext, rpc_id: u64, page: SnapshotPage) {
-        let Some(transfer) = &mut self.snapshot else {
-            return;
+    /// Installs a snapshot page. Returns true if the page replaced the group's replicated state.
+    pub fn on_page(
+        &mut self,
+        env: &mut SnapshotEnv<'_>,
+        ctx: &mut GroupContext,
+        rpc_id: u64,
+        page: SnapshotPage,
+    ) -> bool {
+        let Some(transfer) = &mut self.transfer else {
+            return false;
         };
         if transfer.step != SnapshotStep::AwaitingPage(rpc_id) {
-            return;
+            return false;
         }
         transfer.pause(ctx, RETRY_DELAY_MS);
         let (applied, _) = page.state.applied;
         if applied < transfer.submitted_index && !is_planted(PlantedBug::StaleSnapshotPageApplied) {
-            return;
+            return false;
         }
         let is_first = matches!(transfer.missing, Some(MissingState::Everything));
         let tracked_tables = page.state.tracked_tables.clone();
         let mut state = None;
         let mut raft_write_id = None;
         if is_first {
-            let installed =
-                self.core.raft.install_snapshot(page.state.applied, &page.state.members);
+            let installed = env.core.raft.install_snapshot(page.state.applied, &page.state.members);
             let Some((rpc_id, keeps_log_tail)) = installed.filter(|_| transfer.is_cleared) else {
-                return;
+                return false;
             };
             transfer.buffered_entries.retain(|entry| entry.index > applied);
             transfer.buffered_bytes =
                 transfer.buffered_entries.iter().map(|entry| raft::size_bytes(entry)).sum();
             transfer.submitted_index = applied;
-            self.core.commit_index = self.core.commit_index.max(applied);
-            self.core.state = page.state.clone();
-            self.core.proposed_dedup_horizon_us = page.state.dedup_horizon_us;
-            self.purge = GroupPurge::default();
-            self.derivations = PendingDerivations::default();
-            ctx.purges.add(self.core.id);
-            self.core.overlay = WriteOverlay::new(page.state.version_offset);
+            env.core.commit_index = env.core.commit_index.max(applied);
+            env.core.state = page.state.clone();
+            env.core.proposed_dedup_horizon_us = page.state.dedup_horizon_us;
+            ctx.purges.add(env.core.id);
+            env.core.overlay = WriteOverlay::new(page.state.version_offset);
             raft_write_id = Some(rpc_id);
             state = Some((page.state, keeps_log_tail));
         }
@@ -563,7 +606,8 @@ impl RaftGroup {
                 missing: transfer.missing.clone(),
                 ..SnapshotUpdate::default()
             };
-            return self.commit_snapshot_update(ctx, update, raft_write_id);
+            self.commit_snapshot_update(env, ctx, update, raft_write_id);
+            return is_first;
         }
         let previous_index = match &transfer.missing {
             Some(
@@ -581,7 +625,7 @@ impl RaftGroup {
             _ => applied.max(transfer.submitted_index),
         };
         let released_entries = transfer.release(transfer.apply_limit);
-        (page.dedup_records.iter()).for_each(|record| self.dedup_usage.add(record));
+        (page.dedup_records.iter()).for_each(|record| env.dedup_usage.add(record));
         let update = SnapshotUpdate {
             state,
             deleted_keys: Vec::new(),
@@ -591,54 +635,69 @@ impl RaftGroup {
             tracked_tables,
             missing: transfer.missing.clone(),
         };
-        self.commit_snapshot_update(ctx, update, raft_write_id);
-        self.queue_for_apply(released_entries);
+        self.commit_snapshot_update(env, ctx, update, raft_write_id);
+        env.commits.queue_for_apply(env.core.id, released_entries);
+        is_first
     }
 
     /// Queues a store commit for a snapshot update, ordered after all earlier changes.
     fn commit_snapshot_update(
         &mut self,
+        env: &mut SnapshotEnv<'_>,
         ctx: &mut GroupContext,
         update: SnapshotUpdate,
         raft_write_id: Option<u64>,
     ) {
-        self.flush_commit(ctx);
         let step_id = (ctx.rng)();
-        if let Some(transfer) = &mut self.snapshot {
+        if let Some(transfer) = &mut self.transfer {
             transfer.step = SnapshotStep::AwaitingStore(step_id);
         }
-        let mut batch = PendingCommit::new(self.core.id);
+        let mut batch = PendingCommit::new(env.core.id);
         batch.snapshot_step_id = step_id;
         batch.commit.snapshot_update = Some(Box::new(update));
         batch.commit.can_defer_sync = false;
         batch.raft_write_id = raft_write_id;
-        self.pending_commit = Some(batch);
+        env.commits.start_commit(env.core, ctx, batch);
     }
 
     /// Continues or completes the transfer after the store has committed a snapshot update.
-    pub fn on_snapshot_update_stored(&mut self, ctx: &mut GroupContext, step_id: u64) {
-        let transfer = self.snapshot.as_mut();
+    /// Returns true if the replica has just become complete.
+    pub fn on_update_stored(
+        &mut self,
+        env: &mut SnapshotEnv<'_>,
+        ctx: &mut GroupContext,
+        step_id: u64,
+    ) -> bool {
+        let transfer = self.transfer.as_mut();
         let Some(transfer) =
             transfer.filter(|transfer| transfer.step == SnapshotStep::AwaitingStore(step_id))
         else {
-            return;
+            return false;
         };
         transfer.pause(ctx, 0);
         if self.is_leaving {
-            ctx.active_snapshots.remove(&self.core.id);
-            ctx.left_groups.push(self.core.id);
+            ctx.snapshot_slots.release(env.core.id);
+            ctx.left_groups.push(env.core.id);
         } else if transfer.missing.is_none() {
-            ctx.active_snapshots.remove(&self.core.id);
+            ctx.snapshot_slots.release(env.core.id);
             let buffered_entries = transfer.release(Index::MAX);
-            self.snapshot = None;
-            self.queue_for_apply(buffered_entries);
+            self.transfer = None;
+            env.commits.queue_for_apply(env.core.id, buffered_entries);
             let now_ms = ctx.now_ms();
-            self.core.raft.set_has_full_state(now_ms, true, &mut self.core.actions);
-            if self.core.raft.can_serve() {
-                self.on_became_leader(ctx);
-            }
+            env.core.raft.set_has_full_state(now_ms, true, &mut env.core.actions);
+            return true;
         } else {
-            self.advance_snapshot(ctx);
+            self.advance(env, ctx);
         }
+        false
     }
+}
+
+/// Returns true if this member was removed, or never learned the membership and has lost
+/// contact with the group.
+fn is_removed_or_orphaned(env: &SnapshotEnv<'_>, ctx: &GroupContext) -> bool {
+    let has_no_peers =
+        env.core.raft.members().voters.is_empty() && env.core.raft.leader().is_none();
+    let is_orphaned = has_no_peers && ctx.now_ms() > env.last_used_ms + ORPHAN_TIMEOUT_MS;
+    env.core.raft.is_removed() || is_orphaned
 }

@@ -8,10 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use kinfold_causality::id::{NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
-use super::bootstrap::{BootstrapMessage, OutgoingMessages};
+use super::bootstrap::{Bootstrap, BootstrapMessage, OutgoingMessages};
 use crate::entry::{Command, Index, Member, Membership, Term};
-use crate::groups::RaftGroups;
+use crate::groups::context::GroupContext;
 use crate::groups::group::RaftGroup;
+use crate::groups::local_groups::LocalGroups;
+use crate::groups::membership::layout::PlacementState;
+use crate::groups::membership::recovery::Recovery;
 use crate::storage::StoredGroup;
 use crate::well_formed::{MAX_MEMBERS, in_range};
 
@@ -228,136 +231,139 @@ fn assess_partition(
     Some(UnderReplicated { partition, is_available, down_nodes, incomplete_nodes })
 }
 
-impl RaftGroups {
-    /// Returns a report for each local replica, sorted by partition.
-    pub(super) fn replica_reports(&self) -> Vec<ReplicaReport> {
-        let groups = self.groups.values();
-        let running = groups.filter(|group| !group.is_leaving && !group.core.raft.is_removed());
-        let dormant = self.dormant_groups.values().map(ReplicaReport::from_stored);
-        // Cloned replicas report no voters, so that they never form a quorum.
-        let cloned_reports = self.cloned_groups.values().map(|stored| ReplicaReport {
-            voters: Vec::new(),
-            outgoing_voters: Vec::new(),
-            ..ReplicaReport::from_stored(stored)
-        });
-        let reports = running.map(ReplicaReport::from_group).chain(dormant);
-        let mut reports: Vec<ReplicaReport> = reports.chain(cloned_reports).collect();
-        reports.sort_unstable_by_key(|report| report.group);
-        reports
-    }
+/// The parts of a node that a status check needs.
+pub(crate) struct StatusEnv<'a> {
+    pub ctx: &'a mut GroupContext,
+    pub groups: &'a LocalGroups,
+    pub recovery: &'a Recovery,
+    pub bootstrap: &'a Bootstrap,
+}
 
+impl StatusChecks {
     /// Requests replica reports from all live peers, unless a status check is already running.
-    pub(crate) fn start_status_check(&mut self) {
-        if self.status_checks.last_started_id > self.status_checks.last_finished_id {
+    pub(crate) fn start(&mut self, env: &mut StatusEnv<'_>) {
+        if self.last_started_id > self.last_finished_id {
             return;
         }
-        let me = self.ctx.me.node;
-        let nodes = self.bootstrap.target_layout().nodes.iter();
-        let live_peers = nodes.filter(|node| **node != me && !self.ctx.down_nodes.contains(node));
-        self.status_checks.pending_nodes = live_peers.copied().collect();
-        self.status_checks.last_started_id += 1;
-        self.status_checks.deadline_ms = self.ctx.now_ms() + STATUS_TIMEOUT_MS;
-        self.status_checks.reports_by_member.clear();
-        let check_id = self.status_checks.last_started_id;
+        let me = env.ctx.me.node;
+        let nodes = env.bootstrap.target_layout().nodes.iter();
+        let live_peers = nodes.filter(|node| **node != me && !env.ctx.down_nodes.contains(node));
+        self.pending_nodes = live_peers.copied().collect();
+        self.last_started_id += 1;
+        self.deadline_ms = env.ctx.now_ms() + STATUS_TIMEOUT_MS;
+        self.reports_by_member.clear();
+        let check_id = self.last_started_id;
         let request_for = |node: &NodeId| (*node, BootstrapMessage::StatusRequest { check_id });
-        let messages: OutgoingMessages =
-            self.status_checks.pending_nodes.iter().map(request_for).collect();
-        self.ctx.send_bootstrap_messages(messages);
-        self.try_finish_status_check();
-    }
-
-    /// Responds to a peer's status request with the local replica reports.
-    pub(super) fn on_status_request(&mut self, from: NodeId, check_id: u64) {
-        let response = BootstrapMessage::StatusResponse {
-            check_id,
-            bootstrap_id: self.ctx.bootstrap_id,
-            store_id: self.ctx.me.store_id,
-            reports: self.replica_reports(),
-        };
-        self.ctx.send_bootstrap_messages(vec![(from, response)]);
+        let messages: OutgoingMessages = self.pending_nodes.iter().map(request_for).collect();
+        env.ctx.send_bootstrap_messages(messages);
+        self.try_finish(env);
     }
 
     /// Records a peer's replica reports for the running status check.
-    pub(super) fn on_status_response(
+    pub(super) fn on_response(
         &mut self,
+        env: &mut StatusEnv<'_>,
         from: Member,
         check_id: u64,
         reports: Vec<ReplicaReport>,
     ) {
-        if check_id == self.status_checks.last_started_id
-            && self.status_checks.pending_nodes.remove(&from.node)
-        {
-            self.status_checks.reports_by_member.insert(from, reports);
-            self.try_finish_status_check();
+        if check_id == self.last_started_id && self.pending_nodes.remove(&from.node) {
+            self.reports_by_member.insert(from, reports);
+            self.try_finish(env);
         }
     }
 
     /// Completes the status check once all live peers have responded or the deadline has passed.
-    pub(crate) fn try_finish_status_check(&mut self) {
-        let checks = &mut self.status_checks;
-        let down_nodes = &self.ctx.down_nodes;
-        let has_timed_out = self.ctx.now.monotonic_ms >= checks.deadline_ms;
+    pub(crate) fn try_finish(&mut self, env: &mut StatusEnv<'_>) {
+        let down_nodes = &env.ctx.down_nodes;
+        let has_timed_out = env.ctx.now.monotonic_ms >= self.deadline_ms;
         let is_complete =
-            has_timed_out || checks.pending_nodes.iter().all(|node| down_nodes.contains(node));
-        if checks.last_started_id == checks.last_finished_id || !is_complete {
+            has_timed_out || self.pending_nodes.iter().all(|node| down_nodes.contains(node));
+        if self.last_started_id == self.last_finished_id || !is_complete {
             return;
         }
-        let mut reports_by_member = std::mem::take(&mut self.status_checks.reports_by_member);
-        reports_by_member.insert(self.ctx.me, self.replica_reports());
-        let decision = self.bootstrap.decision();
-        let under_replicated = self.bootstrap.target_layout().primaries.iter();
+        let mut reports_by_member = std::mem::take(&mut self.reports_by_member);
+        reports_by_member.insert(env.ctx.me, replica_reports(env.groups, env.recovery));
+        let decision = env.bootstrap.decision();
+        let under_replicated = env.bootstrap.target_layout().primaries.iter();
         let under_replicated = under_replicated.filter_map(|(partition, primaries)| {
             let initial_nodes = decision.into_iter();
             let initial_nodes = initial_nodes.flat_map(|decision| decision.members(*partition));
             let initial_nodes = initial_nodes.map(|member| member.node);
             assess_partition(*partition, primaries, initial_nodes, &reports_by_member)
         });
-        self.status_checks.under_replicated = under_replicated.collect();
-        self.status_checks.last_finished_id = self.status_checks.last_started_id;
+        self.under_replicated = under_replicated.collect();
+        self.last_finished_id = self.last_started_id;
     }
 
-    /// Returns the id of the status check that [`Event::CheckStatus`](crate::groups::Event::CheckStatus)
-    /// started or joined.
-    pub fn last_status_check(&self) -> u64 {
-        self.status_checks.last_started_id
+    /// Returns the id of the most recently started check.
+    pub(super) fn last_started_id(&self) -> u64 {
+        self.last_started_id
     }
 
-    /// Returns the under-replicated partitions found by status check `check_id` or a later check,
-    /// or `None` while that check is running.
-    pub fn under_replicated(&self, check_id: u64) -> Option<&[UnderReplicated]> {
-        (self.status_checks.last_finished_id >= check_id)
-            .then_some(&self.status_checks.under_replicated[..])
+    /// Returns the result of check `check_id` or a later check, or `None` while that check is running.
+    pub(super) fn result(&self, check_id: u64) -> Option<&[UnderReplicated]> {
+        (self.last_finished_id >= check_id).then_some(&self.under_replicated[..])
     }
+}
 
-    /// Counts this node's unavailable groups: those without a live quorum, or in which a request
-    /// recently timed out waiting for a leader. An idle group with a quorum does not count, since
-    /// it elects a leader on demand.
-    pub fn leaderless_group_count(&self) -> usize {
-        let (me, down_nodes) = (self.ctx.me, &self.ctx.down_nodes);
-        let is_up = |member: &Member| {
-            if member.node == me.node {
-                *member == me
-            } else {
-                !down_nodes.contains(&member.node) && self.layout.has_current_store_id(member)
-            }
-        };
-        let is_stuck = |group: &RaftGroup| {
-            let members = group.core.raft.members();
-            let is_recent =
-                |timed_out_ms: u64| self.ctx.now_ms() < timed_out_ms + LEADERLESS_WINDOW_MS;
-            let had_request_timeout = group.last_leaderless_ms.is_some_and(is_recent)
-                && group.core.raft.leader().is_none();
-            had_request_timeout || !is_quorum(&members.voters, &members.outgoing_voters, is_up)
-        };
-        let running = self.groups.values();
-        let running = running.filter(|group| {
-            let is_member = !group.is_leaving && !group.core.raft.is_removed();
-            is_member && !group.core.raft.members().voters.is_empty()
-        });
-        let dormant = self.dormant_groups.values().map(newest_members);
-        let dormant = dormant.filter(|members| !members.voters.is_empty());
-        let groups_without_quorum =
-            dormant.filter(|members| !is_quorum(&members.voters, &members.outgoing_voters, is_up));
-        running.filter(|group| is_stuck(group)).count() + groups_without_quorum.count()
-    }
+/// Responds to a peer's status request with the local replica reports.
+pub(super) fn on_status_request(env: &mut StatusEnv<'_>, from: NodeId, check_id: u64) {
+    let response = BootstrapMessage::StatusResponse {
+        check_id,
+        bootstrap_id: env.ctx.bootstrap_id,
+        store_id: env.ctx.me.store_id,
+        reports: replica_reports(env.groups, env.recovery),
+    };
+    env.ctx.send_bootstrap_messages(vec![(from, response)]);
+}
+
+/// Returns a report for each local replica, sorted by partition.
+pub(super) fn replica_reports(groups: &LocalGroups, recovery: &Recovery) -> Vec<ReplicaReport> {
+    let running = groups.running.values();
+    let running = running.filter(|group| !group.is_leaving() && !group.core.raft.is_removed());
+    let dormant = groups.dormant.values().map(ReplicaReport::from_stored);
+    // Cloned replicas report no voters, so that they never form a quorum.
+    let cloned_reports = recovery.cloned_groups().map(|stored| ReplicaReport {
+        voters: Vec::new(),
+        outgoing_voters: Vec::new(),
+        ..ReplicaReport::from_stored(stored)
+    });
+    let reports = running.map(ReplicaReport::from_group).chain(dormant);
+    let mut reports: Vec<ReplicaReport> = reports.chain(cloned_reports).collect();
+    reports.sort_unstable_by_key(|report| report.group);
+    reports
+}
+
+/// Counts the local groups without a live quorum, or with a recent timeout waiting for a leader.
+pub(super) fn leaderless_group_count(
+    ctx: &GroupContext,
+    groups: &LocalGroups,
+    layout: &PlacementState,
+) -> usize {
+    let (me, down_nodes) = (ctx.me, &ctx.down_nodes);
+    let is_up = |member: &Member| {
+        if member.node == me.node {
+            *member == me
+        } else {
+            !down_nodes.contains(&member.node) && layout.has_current_store_id(member)
+        }
+    };
+    let is_stuck = |group: &RaftGroup| {
+        let members = group.core.raft.members();
+        let is_recent = |timed_out_ms: u64| ctx.now_ms() < timed_out_ms + LEADERLESS_WINDOW_MS;
+        let had_request_timeout =
+            group.last_leaderless_ms().is_some_and(is_recent) && group.core.raft.leader().is_none();
+        had_request_timeout || !is_quorum(&members.voters, &members.outgoing_voters, is_up)
+    };
+    let running = groups.running.values();
+    let running = running.filter(|group| {
+        let is_member = !group.is_leaving() && !group.core.raft.is_removed();
+        is_member && !group.core.raft.members().voters.is_empty()
+    });
+    let dormant = groups.dormant.values().map(newest_members);
+    let dormant = dormant.filter(|members| !members.voters.is_empty());
+    let groups_without_quorum =
+        dormant.filter(|members| !is_quorum(&members.voters, &members.outgoing_voters, is_up));
+    running.filter(|group| is_stuck(group)).count() + groups_without_quorum.count()
 }

@@ -5,16 +5,14 @@
 //! one at a time. If another write changes the item meanwhile, the operation is run again on the
 //! new state. Only its result is logged.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use kinfold_causality::id::ItemKey;
 
 use crate::entry::DedupRecord;
-use crate::evaluate::{OperationResult, OperationRun};
-use crate::groups::RaftGroups;
 use crate::groups::context::{GroupContext, Job, PendingRequest};
-use crate::groups::group::RaftGroup;
+use crate::groups::group_core::GroupCore;
 use crate::request::Item;
 
 /// An operation for the runtime to run in a data type module.
@@ -48,11 +46,19 @@ impl LoadedRequest {
     }
 }
 
-impl RaftGroup {
+/// A leader's running and queued data type operations.
+#[derive(Debug, Default)]
+pub(crate) struct OperationQueues {
+    /// The items with an operation running in a module, each with its queued operations.
+    queues: BTreeMap<ItemKey, VecDeque<LoadedRequest>>,
+}
+
+impl OperationQueues {
     /// Runs the request's operation in the module, or queues it behind the item's running
     /// operation.
-    pub(super) fn run_operation(
+    pub fn run_operation(
         &mut self,
+        core: &GroupCore,
         ctx: &mut GroupContext,
         loaded_request: LoadedRequest,
         item: Option<&Item>,
@@ -62,70 +68,38 @@ impl RaftGroup {
             return;
         };
         let key = request.key.clone();
-        if let Some(queued_operations) = self.operation_queues.get_mut(&key) {
+        if let Some(queued_operations) = self.queues.get_mut(&key) {
             return queued_operations.push_back(loaded_request);
         }
         let call = OperationCall {
             operation: operation.clone(),
             state: item.map(|item| item.state.as_ref().unwrap_or(&item.value).clone()),
-            event: (self.core.next_version().0, ctx.time_us),
+            event: (core.next_version().0, ctx.time_us),
             key: key.clone(),
         };
-        self.operation_queues.insert(key, VecDeque::new());
-        let (epoch, base_version) = (self.core.epoch, item.map(|item| item.version));
+        self.queues.insert(key, VecDeque::new());
+        let (epoch, base_version) = (core.epoch, item.map(|item| item.version));
         ctx.call_module(
             call,
             Job::RunOperation { epoch, base_version, loaded: Box::new(loaded_request) },
         );
     }
 
-    /// Evaluates a request with its module result, and starts the item's next queued operation.
-    pub(super) fn on_operation_result(
-        &mut self,
-        ctx: &mut GroupContext,
-        epoch: u64,
-        loaded_request: LoadedRequest,
-        module_run: &OperationRun,
-    ) {
-        let key = loaded_request.pending.request.key.clone();
-        let mut queued_operations = self.operation_queues.remove(&key).unwrap_or_default();
-        if epoch != self.core.epoch {
-            for loaded_request in std::iter::once(loaded_request).chain(queued_operations) {
-                self.core.overlay.end_read(loaded_request.read_job);
-                self.dispatch_request(ctx, loaded_request.pending);
-            }
-            return self.execute_actions(ctx);
-        }
-        if loaded_request.pending.deadline_ms > ctx.now_ms() {
-            self.evaluate_request(ctx, loaded_request, Some(module_run));
-        } else {
-            self.core.overlay.end_read(loaded_request.read_job);
-        }
-        while !self.operation_queues.contains_key(&key)
-            && let Some(next) = queued_operations.pop_front()
-        {
-            self.evaluate_request(ctx, next, None);
-        }
-        if let Some(queue) = self.operation_queues.get_mut(&key) {
-            // Requeue the remaining operations. The operations are concurrent, so reordering them
-            // is harmless.
-            queue.extend(queued_operations);
-        }
-        self.execute_actions(ctx);
+    /// Marks the item's running operation as finished, and returns the operations queued behind it.
+    pub fn finish(&mut self, key: &ItemKey) -> VecDeque<LoadedRequest> {
+        self.queues.remove(key).unwrap_or_default()
     }
-}
 
-impl RaftGroups {
-    /// Passes the result of a module call to the group that requested it.
-    pub(crate) fn on_operation_finished(&mut self, job: u64, result: OperationResult) {
-        if let Some(Job::RunOperation { epoch, base_version, loaded: loaded_request }) =
-            self.ctx.jobs.remove(&job)
-        {
-            let partition = loaded_request.pending.request.partition;
-            let module_run = OperationRun { base_version, result };
-            self.with_group(partition, |group, ctx| {
-                group.on_operation_result(ctx, epoch, *loaded_request, &module_run);
-            });
+    /// Returns true if an operation on the item is running in a module.
+    pub fn is_running(&self, key: &ItemKey) -> bool {
+        self.queues.contains_key(key)
+    }
+
+    /// Queues operations behind the item's running operation, if there is one. The operations are
+    /// concurrent, so reordering them is harmless.
+    pub fn requeue(&mut self, key: &ItemKey, operations: VecDeque<LoadedRequest>) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.extend(operations);
         }
     }
 }

@@ -24,11 +24,13 @@ use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
-use super::response_queue::PendingResponse;
+use super::response_queue::{PendingResponse, ReadRound};
 use crate::entry::{Member, Membership};
-use crate::groups::context::GroupContext;
-use crate::groups::group::RaftGroup;
-use crate::groups::{MemberReply, RaftGroups};
+use crate::groups::context::{GroupContext, PendingRequest};
+use crate::groups::group_core::GroupCore;
+use crate::groups::local_groups::LocalGroups;
+use crate::groups::messages::MemberReply;
+use crate::request::{Item, RequestKind, Response, Version};
 
 /// The timeout of a ReadIndex probe, in milliseconds. Peers respond from memory, so a delay
 /// indicates a problem, and the groups fall back to their own rounds.
@@ -203,12 +205,23 @@ impl ReadIndexBatcher {
     }
 }
 
-impl RaftGroup {
+/// One leader's state for batched ReadIndex.
+#[derive(Debug, Default)]
+pub(crate) struct GroupReadIndex {
+    /// The follower acknowledgement that lets this leader use batched ReadIndex.
+    leadership_ack: Option<LeadershipAck>,
+}
+
+impl GroupReadIndex {
     /// Returns the follower acknowledgement to use for batched ReadIndex, or `None` if the group
     /// needs its own round.
-    pub fn usable_leadership_ack(&self, ctx: &GroupContext) -> Option<LeadershipAck> {
+    pub fn usable_leadership_ack(
+        &self,
+        core: &GroupCore,
+        ctx: &GroupContext,
+    ) -> Option<LeadershipAck> {
         let is_usable = |ack: &LeadershipAck| {
-            let members = self.core.raft.members();
+            let members = core.raft.members();
             !ctx.down_nodes.contains(&ack.follower.node) && ack.forms_quorum(ctx.me, members)
         };
         self.leadership_ack.filter(is_usable)
@@ -231,65 +244,108 @@ impl RaftGroup {
     }
 
     /// Responds to a read if the peer's term change counter is unchanged, and otherwise falls back
-    /// to the group's own ReadIndex round. `count` is 0 if unknown.
-    fn finish_batched_read(
+    /// to the group's own ReadIndex round. `count` is 0 if unknown. Returns true after a fallback,
+    /// when the caller must execute the Raft actions.
+    pub fn finish_batched_read(
         &mut self,
+        core: &mut GroupCore,
         ctx: &mut GroupContext,
         read: BatchedRead,
         count: TermChangeCount,
-    ) {
+    ) -> bool {
         let BatchedRead { ack, pending_response, .. } = read;
-        if read.epoch != self.core.epoch || !self.core.is_leader {
-            let leader = self.core.raft.leader().map(|leader| leader.node);
+        if read.epoch != core.epoch || !core.is_leader {
+            let leader = core.raft.leader().map(|leader| leader.node);
             let may_have_applied = false;
             let reply = MemberReply::NotLeader { leader, may_have_applied };
-            return ctx.reply(pending_response.sender, reply);
+            ctx.reply(pending_response.sender, reply);
+            return false;
         }
         if count == ack.term_changes {
-            return ctx.respond(pending_response.sender, pending_response.response);
+            ctx.respond(pending_response.sender, pending_response.response);
+            return false;
         }
         self.leadership_ack.take_if(|current| *current == ack);
-        self.respond_after_next_round(ctx, pending_response);
-        self.execute_actions(ctx);
+        core.respond_after_next_round(ctx, pending_response);
+        true
+    }
+
+    /// Queues the response to a read until leadership is confirmed. The item was current at
+    /// `group_version`.
+    pub fn respond_to_read(
+        &self,
+        core: &mut GroupCore,
+        ctx: &mut GroupContext,
+        pending: PendingRequest,
+        round: Option<ReadRound>,
+        (item, group_version): (Option<Item>, Version),
+    ) {
+        let item = item.map(|item| Item { state: None, ..item });
+        let pending_response = PendingResponse {
+            sender: pending.sender,
+            response: match pending.request.kind {
+                RequestKind::Get => Response::Item(item),
+                _ => Response::VersionedRead { item, group_version },
+            },
+            is_logged: false,
+        };
+        match round.ok_or_else(|| self.usable_leadership_ack(core, ctx)) {
+            Ok(round) => core.respond_after(ctx, 0, round, pending_response),
+            Err(None) => core.respond_after_next_round(ctx, pending_response),
+            Err(Some(ack)) => ctx.read_index.add(BatchedRead {
+                group: core.id,
+                epoch: core.epoch,
+                ack,
+                pending_response,
+            }),
+        }
     }
 }
 
-impl RaftGroups {
-    /// Handles the probe and the probe acknowledgement in a peer's message.
-    pub(crate) fn on_read_index_header(&mut self, from: NodeId, header: ReadIndexHeader) {
-        if header.acked_probe_id != 0 {
-            let reads = self.ctx.read_index.complete_probe(from, header.acked_probe_id);
-            self.finish_batched_reads(reads, header.term_changes);
-        }
-        if header.probe_id != 0 {
-            self.ctx.acknowledge_probe(from, header.probe_id);
-        }
+/// Handles the probe and the probe acknowledgement in a peer's message.
+pub(crate) fn on_header(
+    ctx: &mut GroupContext,
+    groups: &mut LocalGroups,
+    from: NodeId,
+    header: ReadIndexHeader,
+) {
+    if header.acked_probe_id != 0 {
+        let reads = ctx.read_index.complete_probe(from, header.acked_probe_id);
+        finish_batched_reads(ctx, groups, reads, header.term_changes);
     }
-
-    /// Falls back to per-group ReadIndex for the reads that wait for an unreachable peer.
-    pub(crate) fn fail_probes_to(&mut self, node: NodeId) {
-        let abandoned_reads = self.ctx.read_index.abandon_probes(|peer, _| peer == node);
-        self.finish_batched_reads(abandoned_reads, 0);
+    if header.probe_id != 0 {
+        ctx.acknowledge_probe(from, header.probe_id);
     }
+}
 
-    /// Falls back to per-group ReadIndex for the reads whose probe has timed out.
-    pub(crate) fn time_out_probes(&mut self) {
-        let now_ms = self.ctx.now_ms();
-        let has_timed_out = |_, sent_ms| now_ms >= sent_ms + PROBE_TIMEOUT_MS;
-        let abandoned_reads = self.ctx.read_index.abandon_probes(has_timed_out);
-        self.finish_batched_reads(abandoned_reads, 0);
-    }
+/// Falls back to per-group ReadIndex for the reads that wait for an unreachable peer.
+pub(crate) fn fail_probes_to(ctx: &mut GroupContext, groups: &mut LocalGroups, node: NodeId) {
+    let abandoned_reads = ctx.read_index.abandon_probes(|peer, _| peer == node);
+    finish_batched_reads(ctx, groups, abandoned_reads, 0);
+}
 
-    /// Completes batched reads, given the term change counter that their peer reported.
-    fn finish_batched_reads(&mut self, reads: Vec<BatchedRead>, count: TermChangeCount) {
-        for read in reads {
-            let Some(group) = self.groups.get_mut(&read.group) else {
-                // Drop the read, because this node has left the group. The sender times out and
-                // retries.
-                continue;
-            };
-            group.finish_batched_read(&mut self.ctx, read, count);
-        }
+/// Falls back to per-group ReadIndex for the reads whose probe has timed out.
+pub(crate) fn time_out_probes(ctx: &mut GroupContext, groups: &mut LocalGroups) {
+    let now_ms = ctx.now_ms();
+    let has_timed_out = |_, sent_ms| now_ms >= sent_ms + PROBE_TIMEOUT_MS;
+    let abandoned_reads = ctx.read_index.abandon_probes(has_timed_out);
+    finish_batched_reads(ctx, groups, abandoned_reads, 0);
+}
+
+/// Completes batched reads, given the term change counter that their peer reported.
+fn finish_batched_reads(
+    ctx: &mut GroupContext,
+    groups: &mut LocalGroups,
+    reads: Vec<BatchedRead>,
+    count: TermChangeCount,
+) {
+    for read in reads {
+        let Some(group) = groups.running.get_mut(&read.group) else {
+            // Drop the read, because this node has left the group. The sender times out and
+            // retries.
+            continue;
+        };
+        group.finish_batched_read(ctx, read, count);
     }
 }
 

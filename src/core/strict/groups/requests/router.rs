@@ -14,8 +14,12 @@ use std::sync::Arc;
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::pending::PendingMap;
 
-use crate::groups::context::{PendingRequest, RequestSender, size_bytes};
-use crate::groups::{ControlMessage, Effect, MemberReply, RaftGroups};
+use crate::groups::context::{GroupContext, PendingRequest, RequestSender, size_bytes};
+use crate::groups::local_groups::LocalGroups;
+use crate::groups::membership::bootstrap_driver::BootstrapDriver;
+use crate::groups::membership::layout::candidate_nodes;
+use crate::groups::messages::MemberReply;
+use crate::groups::{ControlMessage, Effect};
 use crate::request::{Rejection, Request, RequestKind, Response};
 use crate::transactions::coordinator::StepId;
 
@@ -67,6 +71,13 @@ struct RoutedRequest {
     redirects: u32,
     /// True if an earlier attempt may have been executed, or may still be.
     may_have_applied: bool,
+}
+
+/// The parts of a node that the router needs to find a leader and send requests to it.
+pub(crate) struct RouterEnv<'a> {
+    pub ctx: &'a mut GroupContext,
+    pub groups: &'a mut LocalGroups,
+    pub bootstrap: &'a BootstrapDriver,
 }
 
 /// The requests that this node is routing to group leaders.
@@ -140,6 +151,363 @@ impl RequestRouter {
         let sent_to = entries.filter(|(_, routed_request)| sent_to(routed_request));
         sorted_rpc_ids(sent_to.map(|(rpc_id, _)| *rpc_id))
     }
+
+    /// Returns the node to try first for a partition, or `None` if none is cached.
+    pub fn cached_leader(&self, partition: Partition) -> Option<NodeId> {
+        self.leader_cache.get(&partition).copied()
+    }
+
+    /// Starts routing a request, or rejects it if too many bytes are pending.
+    pub fn start_request(
+        &mut self,
+        env: &mut RouterEnv<'_>,
+        origin: RequestOrigin,
+        mut request: Arc<Request>,
+        timeout_ms: u64,
+    ) {
+        if request.attempt.is_first && request.attempt.sent_us == 0 {
+            Arc::make_mut(&mut request).attempt.sent_us = env.ctx.time_us;
+        }
+        let now_ms = env.ctx.now_ms();
+        let mut routed_request = RoutedRequest {
+            origin,
+            deadline_ms: now_ms + timeout_ms,
+            due_ms: 0,
+            attempt_timeout_ms: INITIAL_ATTEMPT_TIMEOUT_MS,
+            sent_to: None,
+            failed_node: None,
+            non_members: Vec::new(),
+            should_relay: false,
+            redirects: 0,
+            may_have_applied: false,
+            request,
+        };
+        routed_request.may_have_applied =
+            !routed_request.request.attempt.is_first && !routed_request.is_read();
+        let bytes = size_bytes(&routed_request.request);
+        if self.pending_bytes > 0 && self.pending_bytes + bytes > MAX_PENDING_BYTES {
+            return deliver_response(env, origin, Response::Rejected(Rejection::Overloaded));
+        }
+        self.pending_bytes += bytes;
+        self.route(env, routed_request, None);
+    }
+
+    /// Sends a request to `leader_hint`, or else to the most likely leader.
+    fn route(
+        &mut self,
+        env: &mut RouterEnv<'_>,
+        routed_request: RoutedRequest,
+        leader_hint: Option<NodeId>,
+    ) {
+        let to = leader_hint.or_else(|| self.choose_target(env, &routed_request));
+        let relay = self.relay_for(env, &routed_request).filter(|_| to == Some(env.ctx.me.node));
+        match relay {
+            Some(relay) => self.send_attempt(env, routed_request, Some(relay), true),
+            None => self.send_attempt(env, routed_request, to, false),
+        }
+    }
+
+    /// Returns the member that last relayed successfully, if this node still knows no leader
+    /// itself.
+    fn relay_for(&self, env: &RouterEnv<'_>, routed_request: &RoutedRequest) -> Option<NodeId> {
+        let partition = routed_request.request.partition;
+        let relay = *self.leader_cache.get(&partition)?;
+        let group = env.groups.running.get(&partition)?;
+        let is_eligible =
+            routed_request.failed_node != Some(relay) && !env.ctx.down_nodes.contains(&relay);
+        let is_needed = group.core.raft.leader().is_none() && routed_request.may_relay();
+        (is_eligible && is_needed).then_some(relay)
+    }
+
+    /// Sends one attempt to `to`, or schedules a retry if there is no target. With `should_relay`,
+    /// a target that is not the leader forwards the request.
+    fn send_attempt(
+        &mut self,
+        env: &mut RouterEnv<'_>,
+        mut routed_request: RoutedRequest,
+        to: Option<NodeId>,
+        should_relay: bool,
+    ) {
+        let now_ms = env.ctx.now_ms();
+        let remaining_ms = routed_request.deadline_ms.saturating_sub(now_ms);
+        let Some(to) = to.filter(|_| env.ctx.bootstrap_id != 0) else {
+            routed_request.due_ms =
+                routed_request.deadline_ms.min(now_ms + routed_request.attempt_timeout_ms);
+            self.insert(routed_request);
+            return;
+        };
+        routed_request.sent_to = Some(to);
+        routed_request.should_relay = should_relay;
+        routed_request.due_ms = now_ms + routed_request.attempt_timeout_ms.min(remaining_ms);
+        let mut request = routed_request.request.clone();
+        if routed_request.may_have_applied && request.attempt.is_first {
+            Arc::make_mut(&mut request).attempt.is_first = false;
+        }
+        // The target gets a shorter timeout, so that its error arrives before this node's deadline.
+        let timeout_ms = remaining_ms - remaining_ms / 10;
+        let rpc_id = self.insert(routed_request);
+        if to != env.ctx.me.node {
+            let forwarded = crate::groups::ForwardedRequest {
+                rpc_id,
+                derivations: env.ctx.derivations_for(&request),
+                request,
+                timeout_ms,
+                should_relay,
+            };
+            return env.ctx.forward_request(to, forwarded);
+        }
+        let pending = PendingRequest {
+            sender: RequestSender { node: to, rpc_id },
+            deadline_ms: now_ms + timeout_ms,
+            request,
+            _permit: None,
+        };
+        env.groups.serve(env.ctx, pending);
+    }
+
+    /// Returns the most likely leader for a request, or any replica for a stale read. Returns
+    /// `None` if no candidate is known.
+    fn choose_target(
+        &self,
+        env: &mut RouterEnv<'_>,
+        routed_request: &RoutedRequest,
+    ) -> Option<NodeId> {
+        let me = env.ctx.me.node;
+        let partition = routed_request.request.partition;
+        let is_eligible = |node: &NodeId, down_nodes: &BTreeSet<NodeId>| {
+            !down_nodes.contains(node) && routed_request.failed_node != Some(*node)
+        };
+        let is_stale = matches!(routed_request.request.kind, RequestKind::GetStale);
+        if is_stale && env.groups.can_serve_stale_read(env.ctx.me, partition) {
+            return Some(me);
+        }
+        let group = env.groups.get_or_start(env.ctx, partition);
+        if let Some(group) = group.filter(|group| !is_stale && !group.core.raft.is_removed()) {
+            // Without a responsive leader, queue the request on the local member until one is
+            // elected.
+            let leader = group.core.raft.leader().map(|leader| leader.node);
+            let leader = leader.filter(|node| is_eligible(node, &env.ctx.down_nodes));
+            return Some(leader.unwrap_or(me));
+        }
+        let cached_leader = self.leader_cache.get(&partition).copied();
+        let mut candidates: Vec<NodeId> = cached_leader.into_iter().collect();
+        candidates.extend(candidate_nodes(env.bootstrap.state(), partition));
+        candidates.retain(|node| *node != me);
+        let may_be_member = |node: &&NodeId| !routed_request.non_members.contains(node);
+        candidates
+            .iter()
+            .filter(may_be_member)
+            .find(|node| is_eligible(node, &env.ctx.down_nodes))
+            .or_else(|| candidates.iter().find(|node| routed_request.failed_node != Some(**node)))
+            .or_else(|| candidates.first())
+            .copied()
+    }
+
+    /// Handles the reply to a routed request.
+    pub fn on_reply(
+        &mut self,
+        env: &mut RouterEnv<'_>,
+        from: NodeId,
+        rpc_id: u64,
+        reply: MemberReply,
+    ) {
+        let Some(mut routed_request) = self.remove(rpc_id) else {
+            // Ignore the reply: the attempt was superseded by a retry, or the request has timed
+            // out.
+            return;
+        };
+        if routed_request.sent_to != Some(from) {
+            self.insert_with_id(rpc_id, routed_request);
+            return self.report_mismatch(env, from);
+        }
+        match reply {
+            MemberReply::Response(response) if !response.matches(&routed_request.request.kind) => {
+                // Treat a response of the wrong kind as lost, and retry: the request may have been
+                // executed.
+                routed_request.mark_response_lost();
+                routed_request.due_ms =
+                    routed_request.deadline_ms.min(env.ctx.now_ms() + RETRY_DELAY_MS);
+                self.insert(routed_request);
+                self.report_mismatch(env, from);
+            }
+            MemberReply::Response(response) => {
+                let partition = routed_request.request.partition;
+                if from != env.ctx.me.node
+                    && (routed_request.should_relay || !env.groups.contains(partition))
+                {
+                    self.leader_cache.insert(partition, from);
+                }
+                self.finish_request(env, routed_request, response);
+            }
+            MemberReply::NoLeader => {
+                routed_request.sent_to = None;
+                self.time_out_request(env, routed_request);
+            }
+            MemberReply::NotLeader { leader, may_have_applied } => {
+                routed_request.sent_to = None;
+                routed_request.failed_node = None;
+                routed_request.may_have_applied |= may_have_applied;
+                routed_request.redirects += 1;
+                if leader.is_none() && from != env.ctx.me.node {
+                    // Once every candidate has been tried, start over, because the membership may
+                    // have changed.
+                    if routed_request.non_members.contains(&from) {
+                        routed_request.non_members.clear();
+                    }
+                    routed_request.non_members.push(from);
+                }
+                if leader.is_some() && routed_request.redirects <= MAX_REDIRECTS {
+                    return self.route(env, routed_request, leader);
+                }
+                routed_request.due_ms =
+                    routed_request.deadline_ms.min(env.ctx.now_ms() + RETRY_DELAY_MS);
+                self.insert(routed_request);
+            }
+        }
+    }
+
+    /// Logs that a response did not match its request, at most once per [`MISMATCH_LOG_INTERVAL_MS`].
+    fn report_mismatch(&mut self, env: &mut RouterEnv<'_>, from: NodeId) {
+        let now_ms = env.ctx.now_ms();
+        if now_ms >= self.next_mismatch_log_ms {
+            self.next_mismatch_log_ms = now_ms + MISMATCH_LOG_INTERVAL_MS;
+            env.ctx.log_fault(format!(
+                "node {from} sent a response that does not match its request; ignoring it and \
+                 retrying. This is a bug: please report it with that node's version"
+            ));
+        }
+    }
+
+    /// Schedules a retry, preferably on another node, for a request that the transport could not
+    /// send.
+    pub fn on_request_undelivered(&mut self, env: &mut RouterEnv<'_>, to: NodeId, rpc_id: u64) {
+        if let Some(mut routed_request) = self.remove(rpc_id) {
+            routed_request.sent_to = None;
+            routed_request.failed_node = Some(to);
+            routed_request.due_ms =
+                routed_request.deadline_ms.min(env.ctx.now_ms() + RETRY_DELAY_MS);
+            self.insert(routed_request);
+        }
+    }
+
+    /// Retries the requests that are in flight to a failed node on other nodes.
+    pub fn reroute_from(&mut self, env: &mut RouterEnv<'_>, node: NodeId) {
+        for rpc_id in self.requests_sent_to(node) {
+            if let Some(mut routed_request) = self.remove(rpc_id) {
+                routed_request.mark_response_lost();
+                self.route(env, routed_request, None);
+            }
+        }
+    }
+
+    /// Retries all pending requests, once the groups have been bootstrapped or reloaded.
+    pub fn retry_all_requests(&mut self, env: &mut RouterEnv<'_>) {
+        let entries = self.requests.iter();
+        for rpc_id in sorted_rpc_ids(entries.map(|(rpc_id, _)| *rpc_id)) {
+            if let Some(mut routed_request) = self.remove(rpc_id) {
+                routed_request.mark_response_lost();
+                routed_request.failed_node = None;
+                self.route(env, routed_request, None);
+            }
+        }
+    }
+
+    /// Retries or fails the requests whose timers have expired.
+    pub fn tick(&mut self, env: &mut RouterEnv<'_>) {
+        let now_ms = env.ctx.now_ms();
+        for rpc_id in self.due_requests(now_ms) {
+            let Some(mut routed_request) = self.remove(rpc_id) else {
+                continue;
+            };
+            if routed_request.deadline_ms <= now_ms {
+                self.time_out_request(env, routed_request);
+                continue;
+            }
+            routed_request.redirects = 0;
+            if routed_request.sent_to.is_none() {
+                self.route(env, routed_request, None);
+                continue;
+            }
+            // Wake the group, which may need an election since the attempt timed out.
+            let partition = routed_request.request.partition;
+            wake(env, partition);
+            routed_request.attempt_timeout_ms *= 2;
+            // Keep waiting or relay only if this node is still a member. Leaving the group discards
+            // the request, which must then be resent.
+            if routed_request.sent_to == Some(env.ctx.me.node) && env.groups.contains(partition) {
+                self.try_relay(env, rpc_id, routed_request);
+                continue;
+            }
+            routed_request.mark_response_lost();
+            self.route(env, routed_request, None);
+        }
+    }
+
+    /// Handles the timeout of an attempt on the local member. If the request is only waiting for a
+    /// leader, relays it through another member, which may reach a leader that this node cannot.
+    fn try_relay(
+        &mut self,
+        env: &mut RouterEnv<'_>,
+        rpc_id: u64,
+        mut routed_request: RoutedRequest,
+    ) {
+        let me = env.ctx.me.node;
+        let sender = RequestSender { node: me, rpc_id };
+        let down_nodes = env.ctx.down_nodes.clone();
+        let group = env.groups.running.get_mut(&routed_request.request.partition);
+        let relay_node = group.and_then(|group| {
+            let relay_node =
+                group.core.nodes().find(|node| *node != me && !down_nodes.contains(node));
+            relay_node.filter(|_| {
+                routed_request.may_relay()
+                    && !group.core.is_leader
+                    && group.core.unpark(sender).is_some()
+            })
+        });
+        if relay_node.is_some() {
+            return self.send_attempt(env, routed_request, relay_node, true);
+        }
+        routed_request.due_ms =
+            routed_request.deadline_ms.min(env.ctx.now_ms() + routed_request.attempt_timeout_ms);
+        self.insert_with_id(rpc_id, routed_request);
+    }
+
+    /// Fails a request whose client deadline has passed.
+    fn time_out_request(&mut self, env: &mut RouterEnv<'_>, mut routed_request: RoutedRequest) {
+        routed_request.mark_response_lost();
+        let reason = match env.bootstrap.not_ready_reason(env.ctx) {
+            Some(rejection) => rejection,
+            None => Rejection::QuorumUnmet { may_have_applied: routed_request.may_have_applied },
+        };
+        self.finish_request(env, routed_request, Response::Rejected(reason));
+    }
+
+    fn finish_request(
+        &mut self,
+        env: &mut RouterEnv<'_>,
+        routed_request: RoutedRequest,
+        mut response: Response,
+    ) {
+        self.pending_bytes -= size_bytes(&routed_request.request);
+        if routed_request.may_have_applied
+            && let Response::Rejected(rejection) = &mut response
+            && matches!(
+                rejection,
+                Rejection::Overloaded
+                    | Rejection::NotReady(_)
+                    | Rejection::QuorumUnmet { .. }
+                    | Rejection::Storage(_)
+                    | Rejection::ModuleFailed(_)
+                    | Rejection::Quarantined(_)
+                    | Rejection::TransactionConflict
+            )
+        {
+            // Report the outcome as unknown: these errors imply that nothing was written, but an
+            // earlier attempt may have been applied.
+            *rejection = Rejection::QuorumUnmet { may_have_applied: true };
+        }
+        deliver_response(env, routed_request.origin, response);
+    }
 }
 
 /// Sorts RPC ids, so that processing order does not depend on the map's iteration order.
@@ -167,382 +535,28 @@ impl RoutedRequest {
     }
 }
 
-impl RaftGroups {
-    /// Returns the last known leader of a partition, or `None` if this node knows of none.
-    pub fn leader(&self, partition: Partition) -> Option<NodeId> {
-        let group = self.groups.get(&partition);
-        let leader = group.and_then(|group| group.core.raft.leader());
-        let leader = leader.map(|leader| leader.node);
-        leader.or_else(|| self.router.leader_cache.get(&partition).copied())
+/// Wakes all members of a group, so that they elect a leader if there is none.
+fn wake(env: &mut RouterEnv<'_>, partition: Partition) {
+    let group = env.groups.get_or_start(env.ctx, partition);
+    let members: Vec<NodeId> = match group {
+        Some(group) => group.core.nodes().collect(),
+        None => candidate_nodes(env.bootstrap.state(), partition),
+    };
+    for node in members {
+        env.ctx.send_control(node, partition, ControlMessage::Wake);
     }
+}
 
-    /// Starts a client request, through a coordinator if it is a transaction.
-    pub(crate) fn on_client_request(
-        &mut self,
-        client: u64,
-        request: Arc<Request>,
-        timeout_ms: u64,
-    ) {
-        if self.ctx.bootstrap_id == 0 {
-            // A client is waiting, so start the bootstrap without further delay.
-            let now_ms = self.ctx.now_ms();
-            self.with_bootstrap(|bootstrap, _, _| bootstrap.expedite_round(now_ms));
-            self.tick_bootstrap();
+fn deliver_response(env: &mut RouterEnv<'_>, origin: RequestOrigin, response: Response) {
+    match origin {
+        RequestOrigin::Client(client_request_id) => {
+            let respond = Effect::Respond { client_request_id, response };
+            env.ctx.effects.push(respond);
         }
-        match request.kind {
-            RequestKind::Transact(_) => {
-                self.start_transaction(client, Arc::unwrap_or_clone(request), timeout_ms)
-            }
-            _ => self.start_request(RequestOrigin::Client(client), request, timeout_ms),
-        }
-    }
-
-    pub(crate) fn start_request(
-        &mut self,
-        origin: RequestOrigin,
-        mut request: Arc<Request>,
-        timeout_ms: u64,
-    ) {
-        if request.attempt.is_first && request.attempt.sent_us == 0 {
-            Arc::make_mut(&mut request).attempt.sent_us = self.ctx.time_us;
-        }
-        let now_ms = self.ctx.now_ms();
-        let mut routed_request = RoutedRequest {
-            origin,
-            deadline_ms: now_ms + timeout_ms,
-            due_ms: 0,
-            attempt_timeout_ms: INITIAL_ATTEMPT_TIMEOUT_MS,
-            sent_to: None,
-            failed_node: None,
-            non_members: Vec::new(),
-            should_relay: false,
-            redirects: 0,
-            may_have_applied: false,
-            request,
-        };
-        routed_request.may_have_applied =
-            !routed_request.request.attempt.is_first && !routed_request.is_read();
-        let bytes = size_bytes(&routed_request.request);
-        if self.router.pending_bytes > 0 && self.router.pending_bytes + bytes > MAX_PENDING_BYTES {
-            return self.deliver_response(origin, Response::Rejected(Rejection::Overloaded));
-        }
-        self.router.pending_bytes += bytes;
-        self.route(routed_request, None);
-    }
-
-    /// Sends a request to `leader_hint`, or else to the most likely leader.
-    fn route(&mut self, routed_request: RoutedRequest, leader_hint: Option<NodeId>) {
-        let to = leader_hint.or_else(|| self.choose_target(&routed_request));
-        let relay = self.relay_for(&routed_request).filter(|_| to == Some(self.ctx.me.node));
-        match relay {
-            Some(relay) => self.send_attempt(routed_request, Some(relay), true),
-            None => self.send_attempt(routed_request, to, false),
-        }
-    }
-
-    /// Returns the member that last relayed successfully, if this node still knows no leader
-    /// itself.
-    fn relay_for(&self, routed_request: &RoutedRequest) -> Option<NodeId> {
-        let partition = routed_request.request.partition;
-        let relay = *self.router.leader_cache.get(&partition)?;
-        let group = self.groups.get(&partition)?;
-        let is_eligible =
-            routed_request.failed_node != Some(relay) && !self.ctx.down_nodes.contains(&relay);
-        let is_needed = group.core.raft.leader().is_none() && routed_request.may_relay();
-        (is_eligible && is_needed).then_some(relay)
-    }
-
-    /// Sends one attempt to `to`, or schedules a retry if there is no target. With `should_relay`,
-    /// a target that is not the leader forwards the request.
-    fn send_attempt(
-        &mut self,
-        mut routed_request: RoutedRequest,
-        to: Option<NodeId>,
-        should_relay: bool,
-    ) {
-        let now_ms = self.ctx.now_ms();
-        let remaining_ms = routed_request.deadline_ms.saturating_sub(now_ms);
-        let Some(to) = to.filter(|_| self.ctx.bootstrap_id != 0) else {
-            routed_request.due_ms =
-                routed_request.deadline_ms.min(now_ms + routed_request.attempt_timeout_ms);
-            self.router.insert(routed_request);
-            return;
-        };
-        routed_request.sent_to = Some(to);
-        routed_request.should_relay = should_relay;
-        routed_request.due_ms = now_ms + routed_request.attempt_timeout_ms.min(remaining_ms);
-        let mut request = routed_request.request.clone();
-        if routed_request.may_have_applied && request.attempt.is_first {
-            Arc::make_mut(&mut request).attempt.is_first = false;
-        }
-        // The target gets a shorter timeout, so that its error arrives before this node's deadline.
-        let timeout_ms = remaining_ms - remaining_ms / 10;
-        let rpc_id = self.router.insert(routed_request);
-        if to != self.ctx.me.node {
-            let forwarded = crate::groups::ForwardedRequest {
-                rpc_id,
-                derivations: self.ctx.derivations_for(&request),
-                request,
-                timeout_ms,
-                should_relay,
-            };
-            return self.ctx.forward_request(to, forwarded);
-        }
-        let pending = PendingRequest {
-            sender: RequestSender { node: to, rpc_id },
-            deadline_ms: now_ms + timeout_ms,
-            request,
-            _permit: None,
-        };
-        self.serve(pending);
-    }
-
-    /// Returns the most likely leader for a request, or any replica for a stale read. Returns
-    /// `None` if no candidate is known.
-    fn choose_target(&mut self, routed_request: &RoutedRequest) -> Option<NodeId> {
-        let me = self.ctx.me.node;
-        let partition = routed_request.request.partition;
-        let is_eligible = |node: &NodeId, down_nodes: &BTreeSet<NodeId>| {
-            !down_nodes.contains(node) && routed_request.failed_node != Some(*node)
-        };
-        let is_stale = matches!(routed_request.request.kind, RequestKind::GetStale);
-        if is_stale && self.can_serve_stale_read(partition) {
-            return Some(me);
-        }
-        let group = self.group(partition);
-        if let Some(group) = group.filter(|group| !is_stale && !group.core.raft.is_removed()) {
-            // Without a responsive leader, queue the request on the local member until one is
-            // elected.
-            let leader = group.core.raft.leader().map(|leader| leader.node);
-            let leader = leader.filter(|node| is_eligible(node, &self.ctx.down_nodes));
-            return Some(leader.unwrap_or(me));
-        }
-        let cached_leader = self.router.leader_cache.get(&partition).copied();
-        let mut candidates: Vec<NodeId> = cached_leader.into_iter().collect();
-        candidates.extend(self.candidate_nodes(partition));
-        candidates.retain(|node| *node != me);
-        let may_be_member = |node: &&NodeId| !routed_request.non_members.contains(node);
-        candidates
-            .iter()
-            .filter(may_be_member)
-            .find(|node| is_eligible(node, &self.ctx.down_nodes))
-            .or_else(|| candidates.iter().find(|node| routed_request.failed_node != Some(**node)))
-            .or_else(|| candidates.first())
-            .copied()
-    }
-
-    /// Handles the reply to a routed request.
-    pub(crate) fn on_reply(&mut self, from: NodeId, rpc_id: u64, reply: MemberReply) {
-        let Some(mut routed_request) = self.router.remove(rpc_id) else {
-            // Ignore the reply: the attempt was superseded by a retry, or the request has timed
-            // out.
-            return;
-        };
-        if routed_request.sent_to != Some(from) {
-            self.router.insert_with_id(rpc_id, routed_request);
-            return self.report_mismatch(from);
-        }
-        match reply {
-            MemberReply::Response(response) if !response.matches(&routed_request.request.kind) => {
-                // Treat a response of the wrong kind as lost, and retry: the request may have been
-                // executed.
-                routed_request.mark_response_lost();
-                routed_request.due_ms =
-                    routed_request.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
-                self.router.insert(routed_request);
-                self.report_mismatch(from);
-            }
-            MemberReply::Response(response) => {
-                let partition = routed_request.request.partition;
-                if from != self.ctx.me.node
-                    && (routed_request.should_relay || !self.is_member(partition))
-                {
-                    self.router.leader_cache.insert(partition, from);
-                }
-                self.finish_request(routed_request, response);
-            }
-            MemberReply::NoLeader => {
-                routed_request.sent_to = None;
-                self.time_out_request(routed_request);
-            }
-            MemberReply::NotLeader { leader, may_have_applied } => {
-                routed_request.sent_to = None;
-                routed_request.failed_node = None;
-                routed_request.may_have_applied |= may_have_applied;
-                routed_request.redirects += 1;
-                if leader.is_none() && from != self.ctx.me.node {
-                    // Once every candidate has been tried, start over, because the membership may
-                    // have changed.
-                    if routed_request.non_members.contains(&from) {
-                        routed_request.non_members.clear();
-                    }
-                    routed_request.non_members.push(from);
-                }
-                if leader.is_some() && routed_request.redirects <= MAX_REDIRECTS {
-                    return self.route(routed_request, leader);
-                }
-                routed_request.due_ms =
-                    routed_request.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
-                self.router.insert(routed_request);
-            }
-        }
-    }
-
-    /// Logs that a response did not match its request, at most once per [`MISMATCH_LOG_INTERVAL_MS`].
-    fn report_mismatch(&mut self, from: NodeId) {
-        let now_ms = self.ctx.now_ms();
-        if now_ms >= self.router.next_mismatch_log_ms {
-            self.router.next_mismatch_log_ms = now_ms + MISMATCH_LOG_INTERVAL_MS;
-            self.ctx.log_fault(format!(
-                "node {from} sent a response that does not match its request; ignoring it and \
-                 retrying. This is a bug: please report it with that node's version"
-            ));
-        }
-    }
-
-    /// Schedules a retry, preferably on another node, for a request that the transport could not
-    /// send.
-    pub(crate) fn on_request_undelivered(&mut self, to: NodeId, rpc_id: u64) {
-        if let Some(mut routed_request) = self.router.remove(rpc_id) {
-            routed_request.sent_to = None;
-            routed_request.failed_node = Some(to);
-            routed_request.due_ms =
-                routed_request.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
-            self.router.insert(routed_request);
-        }
-    }
-
-    /// Retries the requests that are in flight to a failed node on other nodes.
-    pub(crate) fn reroute_from(&mut self, node: NodeId) {
-        for rpc_id in self.router.requests_sent_to(node) {
-            if let Some(mut routed_request) = self.router.remove(rpc_id) {
-                routed_request.mark_response_lost();
-                self.route(routed_request, None);
-            }
-        }
-    }
-
-    /// Retries all pending requests, once the groups have been bootstrapped or reloaded.
-    pub(crate) fn retry_all_requests(&mut self) {
-        let entries = self.router.requests.iter();
-        for rpc_id in sorted_rpc_ids(entries.map(|(rpc_id, _)| *rpc_id)) {
-            if let Some(mut routed_request) = self.router.remove(rpc_id) {
-                routed_request.mark_response_lost();
-                routed_request.failed_node = None;
-                self.route(routed_request, None);
-            }
-        }
-    }
-
-    /// Retries or fails the requests whose timers have expired.
-    pub(crate) fn tick_router(&mut self) {
-        let now_ms = self.ctx.now_ms();
-        for rpc_id in self.router.due_requests(now_ms) {
-            let Some(mut routed_request) = self.router.remove(rpc_id) else {
-                continue;
-            };
-            if routed_request.deadline_ms <= now_ms {
-                self.time_out_request(routed_request);
-                continue;
-            }
-            routed_request.redirects = 0;
-            if routed_request.sent_to.is_none() {
-                self.route(routed_request, None);
-                continue;
-            }
-            // Wake the group, which may need an election since the attempt timed out.
-            let partition = routed_request.request.partition;
-            self.wake(partition);
-            routed_request.attempt_timeout_ms *= 2;
-            // Keep waiting or relay only if this node is still a member. Leaving the group discards
-            // the request, which must then be resent.
-            if routed_request.sent_to == Some(self.ctx.me.node) && self.is_member(partition) {
-                self.try_relay(rpc_id, routed_request);
-                continue;
-            }
-            routed_request.mark_response_lost();
-            self.route(routed_request, None);
-        }
-    }
-
-    /// Handles the timeout of an attempt on the local member. If the request is only waiting for a
-    /// leader, relays it through another member, which may reach a leader that this node cannot.
-    fn try_relay(&mut self, rpc_id: u64, mut routed_request: RoutedRequest) {
-        let me = self.ctx.me.node;
-        let sender = RequestSender { node: me, rpc_id };
-        let down_nodes = self.ctx.down_nodes.clone();
-        let group = self.groups.get_mut(&routed_request.request.partition);
-        let relay_node = group.and_then(|group| {
-            let relay_node = group.nodes().find(|node| *node != me && !down_nodes.contains(node));
-            relay_node.filter(|_| {
-                routed_request.may_relay()
-                    && !group.core.is_leader
-                    && group.unpark(sender).is_some()
-            })
-        });
-        if relay_node.is_some() {
-            return self.send_attempt(routed_request, relay_node, true);
-        }
-        routed_request.due_ms =
-            routed_request.deadline_ms.min(self.ctx.now_ms() + routed_request.attempt_timeout_ms);
-        self.router.insert_with_id(rpc_id, routed_request);
-    }
-
-    /// Wakes all members of a group, so that they elect a leader if there is none.
-    fn wake(&mut self, partition: Partition) {
-        let group = self.group(partition);
-        let members: Vec<NodeId> = match group {
-            Some(group) => group.nodes().collect(),
-            None => self.candidate_nodes(partition),
-        };
-        for node in members {
-            self.ctx.send_control(node, partition, ControlMessage::Wake);
-        }
-    }
-
-    /// Fails a request whose client deadline has passed.
-    fn time_out_request(&mut self, mut routed_request: RoutedRequest) {
-        routed_request.mark_response_lost();
-        let reason = match self.not_ready_reason() {
-            Some(rejection) => rejection,
-            None => Rejection::QuorumUnmet { may_have_applied: routed_request.may_have_applied },
-        };
-        self.finish_request(routed_request, Response::Rejected(reason));
-    }
-
-    fn finish_request(&mut self, routed_request: RoutedRequest, mut response: Response) {
-        self.router.pending_bytes -= size_bytes(&routed_request.request);
-        if routed_request.may_have_applied
-            && let Response::Rejected(rejection) = &mut response
-            && matches!(
-                rejection,
-                Rejection::Overloaded
-                    | Rejection::NotReady(_)
-                    | Rejection::QuorumUnmet { .. }
-                    | Rejection::Storage(_)
-                    | Rejection::ModuleFailed(_)
-                    | Rejection::Quarantined(_)
-                    | Rejection::TransactionConflict
-            )
-        {
-            // Report the outcome as unknown: these errors imply that nothing was written, but an
-            // earlier attempt may have been applied.
-            *rejection = Rejection::QuorumUnmet { may_have_applied: true };
-        }
-        self.deliver_response(routed_request.origin, response);
-    }
-
-    fn deliver_response(&mut self, origin: RequestOrigin, response: Response) {
-        match origin {
-            RequestOrigin::Client(client_request_id) => {
-                let respond = Effect::Respond { client_request_id, response };
-                self.ctx.effects.push(respond);
-            }
-            RequestOrigin::Node(sender) => self.ctx.respond(sender, response),
-            // Queue these responses, because their handlers may send further requests immediately.
-            RequestOrigin::Internal(_) | RequestOrigin::Coordinator(..) => {
-                self.ctx.internal_responses.push((origin, response))
-            }
+        RequestOrigin::Node(sender) => env.ctx.respond(sender, response),
+        // Queue these responses, because their handlers may send further requests immediately.
+        RequestOrigin::Internal(_) | RequestOrigin::Coordinator(..) => {
+            env.ctx.internal.push_response(origin, response)
         }
     }
 }

@@ -19,7 +19,8 @@ use super::rng::Rng;
 use super::test_cluster::{SimulationConfig, TestCluster, node_id};
 use crate::derived::{Derivation, IndexTask, KeyPrefix};
 use crate::entry::{Command, Entry};
-use crate::groups::{Effect, Event, MemberReply, Message};
+use crate::groups::messages::MemberReply;
+use crate::groups::{Effect, Event, Message};
 use crate::raft;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, RangeScan, RangeScanPage,

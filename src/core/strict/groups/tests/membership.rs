@@ -55,7 +55,7 @@ impl TestCluster {
             !is_learner && voter_sets.iter().all(|voters| keeps_majority(partition, voters))
         };
         self.nodes.iter().all(|other| {
-            let groups = other.groups.iter().flat_map(|groups| groups.groups.iter());
+            let groups = other.groups.iter().flat_map(|groups| groups.groups.running.iter());
             let mut running = groups.map(|(element, group)| (*element, group.core.raft.members()));
             let mut stored = other.store.groups.iter();
             running.all(|(partition, members)| is_safe(partition, members))
@@ -212,7 +212,7 @@ impl TestCluster {
         let until_ms = self.now_ms + 60_000;
         while let Some(report) = run_status_check(self, 1).first() {
             let nodes = self.nodes.iter().filter_map(|node| node.groups.as_ref());
-            let members = nodes.map(|groups| groups.groups.get(&report.partition));
+            let members = nodes.map(|groups| groups.groups.running.get(&report.partition));
             assert!(
                 self.now_ms < until_ms,
                 "seed {seed}: {report:?}: {:?}",

@@ -28,7 +28,7 @@ pub fn three_node_cluster() -> TestCluster {
 
 pub fn is_leader(cluster: &TestCluster, node: usize) -> bool {
     let groups = cluster.nodes[node].groups.as_ref();
-    groups.is_some_and(|groups| groups.groups.values().any(|group| group.core.is_leader))
+    groups.is_some_and(|groups| groups.groups.running.values().any(|group| group.core.is_leader))
 }
 
 pub fn put(value: &str) -> RequestKind {
@@ -365,7 +365,7 @@ fn node_recovers_when_one_pipelined_commit_fails() {
     assert!(is_success(&call_node(&mut cluster, 1, &put("third"), 5_000)));
     cluster.run_until(cluster.now_ms + 5_000);
     let groups = cluster.nodes[4].groups.as_ref().expect("the node is running");
-    assert!(groups.groups.values().all(|group| group.commits.is_idle()));
+    assert!(groups.groups.running.values().all(|group| group.is_store_idle()));
     let replica = |node: usize| &cluster.nodes[node].store.groups[&Partition(0)];
     assert_eq!(replica(4).items, replica(1).items);
 }

@@ -91,7 +91,7 @@ fn rebuilt_replica_counts_only_once_it_is_a_voter() {
             cluster.run_until(cluster.now_ms + 1);
             assert!(cluster.now_ms < until_ms, "{:?}", {
                 let groups = cluster.nodes.iter().filter_map(|node| node.groups.as_ref());
-                let groups = groups.flat_map(|groups| groups.groups.values());
+                let groups = groups.flat_map(|groups| groups.groups.running.values());
                 let members =
                     groups.map(|group| (group.core.is_leader, group.core.raft.members().clone()));
                 members.collect::<Vec<_>>()

@@ -64,7 +64,7 @@ pub fn await_writes(cluster: &mut TestCluster, requests: &[u64]) {
 /// Returns a group's witnesses according to its leader.
 fn witnesses(cluster: &TestCluster, partition: u32) -> Vec<Member> {
     let groups = cluster.nodes.iter().filter_map(|node| node.groups.as_ref());
-    let mut groups = groups.filter_map(|groups| groups.groups.get(&Partition(partition)));
+    let mut groups = groups.filter_map(|groups| groups.groups.running.get(&Partition(partition)));
     let leader = groups.find(|group| group.core.is_leader);
     leader.map_or_else(Vec::new, |group| group.core.raft.members().witnesses.clone())
 }
@@ -80,7 +80,7 @@ fn wait_until(cluster: &mut TestCluster, condition: impl Fn(&TestCluster) -> boo
 /// Returns the membership of partition 0 according to node 0.
 fn members(cluster: &TestCluster) -> Membership {
     let groups = cluster.nodes[0].groups.as_ref().expect("the node is running");
-    groups.groups[&Partition(0)].core.raft.members().clone()
+    groups.groups.running[&Partition(0)].core.raft.members().clone()
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn promoted_witness_is_not_complete_without_items() {
         let witness = members(&cluster).witnesses[0].node.0 as usize - 1;
         wait_until(&mut cluster, |cluster| {
             let groups = cluster.nodes[witness].groups.as_ref();
-            groups.is_some_and(|groups| groups.is_member(Partition(0)))
+            groups.is_some_and(|groups| groups.groups.contains(Partition(0)))
         });
         cluster.run_until(cluster.now_ms + after_ms);
         let message = SnapshotMessage::NeedsSnapshot { applied: (99, 1), is_witness: false };
@@ -244,7 +244,7 @@ fn leaders(cluster: &TestCluster) -> Vec<Option<(usize, Term)>> {
     let leader_of = |partition: u32| {
         let mut nodes = cluster.nodes.iter().enumerate();
         nodes.find_map(|(node_index, node)| {
-            let group = node.groups.as_ref()?.groups.get(&Partition(partition))?;
+            let group = node.groups.as_ref()?.groups.running.get(&Partition(partition))?;
             group.core.is_leader.then(|| (node_index, group.core.raft.hard_state().term))
         })
     };

@@ -1,0 +1,174 @@
+//! Dispatches messages and store replies to the snapshot transfer and row repair of a group member.
+
+use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
+use crate::groups::context::{GroupContext, PendingRequest};
+use crate::groups::features::audit;
+use crate::groups::features::derived::PendingDerivations;
+use crate::groups::features::drop_table::GroupPurge;
+use crate::groups::group::RaftGroup;
+use crate::groups::membership::row_repair;
+use crate::groups::membership::snapshot::{SnapshotEnv, SnapshotReceiver};
+use crate::groups::messages::SnapshotMessage;
+use crate::storage::{SnapshotPage, StorageResult};
+
+impl RaftGroup {
+    /// Returns true if this replica has all items and may serve reads.
+    pub fn has_full_state(&self) -> bool {
+        !self.snapshot.is_active() || is_planted(PlantedBug::ServesWithoutFullState)
+    }
+
+    /// Returns true if this member is leaving the group and must send no more messages.
+    pub fn is_leaving(&self) -> bool {
+        self.snapshot.is_leaving()
+    }
+
+    /// Returns true if this member was removed from the group and is deleting its replica.
+    pub fn is_deleting_replica(&self) -> bool {
+        self.core.raft.is_removed() && self.snapshot.is_active()
+    }
+
+    /// Runs `callback` on the snapshot receiver and the state that it needs.
+    pub(super) fn with_snapshot<T>(
+        &mut self,
+        callback: impl FnOnce(&mut SnapshotReceiver, &mut SnapshotEnv<'_>) -> T,
+    ) -> T {
+        let RaftGroup { snapshot, core, commits, row_repair, dedup_usage, .. } = self;
+        let last_used_ms = self.last_used_ms;
+        callback(
+            snapshot,
+            &mut SnapshotEnv { core, commits, row_repair, dedup_usage, last_used_ms },
+        )
+    }
+
+    /// Advances the snapshot transfer, if there is one and its next step is due.
+    pub fn advance_snapshot(&mut self, ctx: &mut GroupContext) {
+        self.with_snapshot(|snapshot, env| snapshot.advance(env, ctx));
+    }
+
+    /// Handles a snapshot or row repair message from another member.
+    pub fn on_snapshot_message(
+        &mut self,
+        ctx: &mut GroupContext,
+        from: NodeId,
+        message: SnapshotMessage,
+    ) {
+        self.last_used_ms = ctx.now_ms();
+        match message {
+            SnapshotMessage::NeedsSnapshot { applied, is_witness } => {
+                self.with_snapshot(|snapshot, env| {
+                    snapshot.on_needs_snapshot(env, ctx, applied, is_witness)
+                });
+            }
+            SnapshotMessage::PageRequest { rpc_id, from: cursor, applied } => {
+                self.snapshot.on_page_request(&self.core, ctx, (from, rpc_id), cursor, applied);
+            }
+            SnapshotMessage::PageResponse { rpc_id, page } => {
+                let comparison = self.audit_comparison.as_deref_mut();
+                if let Some(page) = audit::accept_page(comparison, &self.core, from, rpc_id, *page)
+                {
+                    self.on_snapshot_page(ctx, rpc_id, page);
+                }
+            }
+            SnapshotMessage::RowRequest { rpc_id, key, applied } => {
+                if self.core.nodes().any(|node| node == from) {
+                    let is_receiving = self.snapshot.is_active();
+                    row_repair::on_row_request(
+                        &self.core,
+                        ctx,
+                        (from, rpc_id),
+                        key,
+                        applied,
+                        is_receiving,
+                    );
+                }
+            }
+            SnapshotMessage::RowResponse { rpc_id, row } => {
+                self.row_repair.on_row_fetched(&self.core, &mut self.commits, ctx, rpc_id, row)
+            }
+        }
+        self.execute_actions(ctx);
+    }
+
+    fn on_snapshot_page(&mut self, ctx: &mut GroupContext, rpc_id: u64, page: SnapshotPage) {
+        if self.with_snapshot(|snapshot, env| snapshot.on_page(env, ctx, rpc_id, page)) {
+            self.purge = GroupPurge::default();
+            self.derivations = PendingDerivations::default();
+        }
+    }
+
+    /// Passes the store's list of old items to the snapshot transfer, which deletes them.
+    pub fn on_keys_to_delete(
+        &mut self,
+        ctx: &mut GroupContext,
+        step_id: u64,
+        reply: StorageResult,
+    ) {
+        if self.with_snapshot(|snapshot, env| snapshot.on_keys_to_delete(env, ctx, step_id, reply))
+        {
+            self.execute_actions(ctx);
+        }
+    }
+
+    /// Starts or extends a repair after a corrupt row was detected. `key` identifies the row, if
+    /// known.
+    pub fn on_corruption(&mut self, ctx: &mut GroupContext, key: Option<&ItemKey>) {
+        let has_others = self.core.nodes().any(|node| node != ctx.me.node);
+        if self.snapshot.is_active() || !has_others {
+            // Skip the repair: a snapshot is replacing all rows anyway, or there is no other
+            // replica.
+            return;
+        }
+        self.row_repair.record_corruption(ctx, key);
+        self.advance_row_repair(ctx);
+    }
+
+    /// Returns true if a repair of this row is pending and has not stalled.
+    pub fn expects_repair(&self, ctx: &GroupContext, key: &ItemKey) -> bool {
+        self.row_repair.expects_repair(ctx, Some(key))
+    }
+
+    /// Handles a client request that hit a corrupt row.
+    pub fn on_unreadable(
+        &mut self,
+        ctx: &mut GroupContext,
+        pending: PendingRequest,
+        reason: String,
+    ) {
+        self.on_corruption(ctx, row_repair::single_key(&pending));
+        self.row_repair.queue_or_reject(&mut self.core, ctx, pending, reason);
+    }
+
+    /// Runs the next step of the row repair if it is due.
+    pub(super) fn advance_row_repair(&mut self, ctx: &mut GroupContext) {
+        for pending in self.row_repair.advance(&self.core, &self.commits, ctx) {
+            self.dispatch_request(ctx, pending);
+        }
+    }
+
+    /// Handles a batch of results from the corruption scan.
+    pub fn on_corruption_scan(
+        &mut self,
+        ctx: &mut GroupContext,
+        step_id: u64,
+        reply: StorageResult,
+    ) {
+        if self.row_repair.on_corruption_scan(ctx, step_id, reply) {
+            self.advance_row_repair(ctx);
+            self.execute_actions(ctx);
+        }
+    }
+
+    /// Retries the requests that waited for a repair write, once it has completed or failed.
+    pub fn on_row_repaired(&mut self, ctx: &mut GroupContext, step_id: u64) {
+        let Some(released_requests) = self.row_repair.on_row_repaired(ctx, step_id) else {
+            return;
+        };
+        for pending in released_requests {
+            self.dispatch_request(ctx, pending);
+        }
+        self.advance_row_repair(ctx);
+        self.execute_actions(ctx);
+    }
+}

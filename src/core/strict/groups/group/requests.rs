@@ -1,0 +1,422 @@
+//! Dispatches client requests on a group member.
+//!
+//! For a write, the leader reads the item and the deduplication record from the store, without
+//! locking. It then merges in the in-flight writes, evaluates the request and proposes the result
+//! in a single step, so no other write can intervene. A read fetches the committed state
+//! concurrently with its ReadIndex round.
+
+use std::collections::BTreeSet;
+
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
+use crate::entry::{DedupRecord, Index};
+use crate::evaluate::{self, DEDUP_RETENTION_US, Evaluation, EvaluationContext, OperationRun};
+use crate::groups::context::{GroupContext, Job, PendingRequest};
+use crate::groups::features::{change_feed, drop_table};
+use crate::groups::group::RaftGroup;
+use crate::groups::messages::MemberReply;
+use crate::groups::requests::operations::LoadedRequest;
+use crate::groups::requests::read_index::{BatchedRead, TermChangeCount};
+use crate::groups::requests::response_queue::ReadRound;
+use crate::groups::requests::{evaluation_context, is_expired, reject, scan};
+use crate::request::{Item, Rejection, RequestKind, StrictRequestId, Version};
+use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
+use crate::transactions::TransactionStep;
+use crate::transactions::intent::WriteIntent;
+
+/// How many parked requests a leader resumes at a time as backpressure eases.
+const RESUME_BATCH_SIZE: usize = 32;
+
+impl RaftGroup {
+    /// Handles a request, and executes the resulting Raft actions.
+    pub fn serve(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        self.last_used_ms = ctx.now_ms();
+        self.dispatch_request(ctx, pending);
+        self.execute_actions(ctx);
+    }
+
+    /// Dispatches a request by its kind. The caller must execute the resulting Raft actions.
+    pub(super) fn dispatch_request(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        if !self.core.is_leader || !self.core.raft.can_serve() {
+            return self.core.redirect_or_park(ctx, pending);
+        }
+        if self.purge.targets_dropped_table(&self.core, &pending) {
+            return reject(ctx, &pending, Rejection::TableDropped);
+        }
+        match &pending.request.kind {
+            RequestKind::DropTable => {
+                let table = pending.request.key.table();
+                return drop_table::scan_dropped_table(&mut self.core, ctx, table, Some(pending));
+            }
+            RequestKind::Get => return self.start_read(ctx, pending),
+            RequestKind::TransactionStep(step) if **step == TransactionStep::Read => {
+                return self.start_read(ctx, pending);
+            }
+            RequestKind::Transact(_) => {
+                return self.transactions.start(&mut self.core, ctx, pending);
+            }
+            RequestKind::Scan(_) => {
+                return scan::start_scan(&mut self.core, ctx, pending, BTreeSet::new());
+            }
+            RequestKind::ReadChanges(_) => {
+                return change_feed::read_changes(&mut self.core, ctx, pending);
+            }
+            RequestKind::ReadHistory(..) => {
+                return self.derivations.read_history(&mut self.core, &self.purge, ctx, pending);
+            }
+            _ => {}
+        }
+        let Some(pending) = self.run_index_task(ctx, pending) else {
+            return;
+        };
+        let request = &pending.request;
+        let request_id = request.attempt.request_id;
+        if self.core.overlay.dedup_record(&request.key, request_id).is_some() {
+            return self.evaluate_request(ctx, LoadedRequest::without_read(pending, None), None);
+        }
+        if let Some(error) = self.commits.blocking_error(&self.core) {
+            return reject(ctx, &pending, error.into());
+        }
+        let read = StrictStoreRequest::Read {
+            group: self.core.id,
+            key: request.key.clone(),
+            request_id: Some(request_id),
+        };
+        let epoch = self.core.epoch;
+        self.core.submit_read(ctx, read, Job::ReadForWrite { epoch, pending });
+    }
+
+    /// Dispatches all requests that were waiting for a leader.
+    pub(super) fn serve_parked(&mut self, ctx: &mut GroupContext) {
+        for pending in std::mem::take(&mut self.core.parked_requests) {
+            self.dispatch_request(ctx, pending);
+        }
+    }
+
+    /// Resumes requests parked by backpressure, after entries were committed or applied.
+    pub(super) fn resume_parked(&mut self, ctx: &mut GroupContext) {
+        if !self.core.is_leader
+            || self.core.parked_requests.is_empty()
+            || self.core.overlay.is_full()
+        {
+            return;
+        }
+        // Resume in batches, because each request needs another store read.
+        let is_idle = self.core.last_proposed_index <= self.core.commit_index;
+        let batch_size = if is_idle { usize::MAX } else { RESUME_BATCH_SIZE };
+        let still_parked =
+            self.core.parked_requests.split_off(batch_size.min(self.core.parked_requests.len()));
+        for pending in std::mem::replace(&mut self.core.parked_requests, still_parked) {
+            self.dispatch_request(ctx, pending);
+        }
+    }
+
+    /// Rejects the parked requests whose deadline has passed.
+    pub(super) fn time_out_parked(&mut self, ctx: &mut GroupContext) {
+        let now_ms = ctx.now_ms();
+        for pending in
+            self.core.parked_requests.extract_if(.., |pending| pending.deadline_ms <= now_ms)
+        {
+            self.last_leaderless_ms = Some(now_ms);
+            ctx.reply(pending.sender, MemberReply::NoLeader);
+        }
+    }
+
+    fn start_read(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        let is_batched = self.read_index.usable_leadership_ack(&self.core, ctx).is_some();
+        let round = (!is_batched).then(|| self.core.responses.next_round());
+        if let Some((_, item)) =
+            self.core.overlay.item(&pending.request.key, self.core.commit_index)
+        {
+            return self.complete_read(ctx, pending, round, item);
+        }
+        let read = StrictStoreRequest::Read {
+            group: self.core.id,
+            key: pending.request.key.clone(),
+            request_id: None,
+        };
+        let job = Job::Get { epoch: self.core.epoch, round, pending };
+        self.core.submit_read(ctx, read, job);
+    }
+
+    /// Completes a read of the committed item, handling write intents and expiry first.
+    fn complete_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        pending: PendingRequest,
+        round: Option<ReadRound>,
+        item: Option<Item>,
+    ) {
+        if let Some(intent) = item.as_ref().and_then(WriteIntent::from_row) {
+            return self.intents.read_through_intent(
+                &mut self.core,
+                &self.read_index,
+                ctx,
+                pending,
+                round,
+                intent,
+            );
+        }
+        if is_expired(&self.leases, ctx, item.as_ref()) {
+            return self.evaluate_request(ctx, LoadedRequest::without_read(pending, item), None);
+        }
+        let group_version = match pending.request.kind {
+            // Skip looking up the group's latest version for a plain read: only read-only
+            // transactions need that version.
+            RequestKind::Get => Version(0),
+            _ => self.core.overlay.version(self.core.commit_index),
+        };
+        self.read_index.respond_to_read(&mut self.core, ctx, pending, round, (item, group_version));
+    }
+
+    /// Handles the store's reply for a client read.
+    pub fn on_item_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        job: u64,
+        (epoch, round, pending): (u64, Option<ReadRound>, PendingRequest),
+        reply: StorageResult,
+    ) {
+        match reply {
+            _ if epoch != self.core.epoch => self.dispatch_request(ctx, pending),
+            Err(error) => reject(ctx, &pending, error.into()),
+            Ok(reply) => {
+                let overlay_item =
+                    self.core.overlay.item(&pending.request.key, self.core.commit_index);
+                let item = overlay_item.map_or_else(|| reply.into_item().0, |(_, item)| item);
+                self.complete_read(ctx, pending, round, item);
+            }
+        }
+        self.core.overlay.end_read(job);
+        self.execute_actions(ctx);
+    }
+
+    /// Evaluates a write once the store has returned its item and deduplication record.
+    pub fn on_write_state_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        job: u64,
+        (epoch, pending): (u64, PendingRequest),
+        reply: StorageResult,
+    ) {
+        match reply {
+            _ if pending.deadline_ms <= ctx.now_ms() => {}
+            _ if epoch != self.core.epoch || !self.core.raft.can_serve() => {
+                self.dispatch_request(ctx, pending)
+            }
+            Err(error) => reject(ctx, &pending, error.into()),
+            Ok(reply) => {
+                let (stored_item, dedup_record) = reply.into_item();
+                let loaded_request =
+                    LoadedRequest { pending, stored_item, dedup_record, read_job: job };
+                self.evaluate_request(ctx, loaded_request, None);
+                return self.execute_actions(ctx);
+            }
+        }
+        self.core.overlay.end_read(job);
+        self.execute_actions(ctx);
+    }
+
+    /// Evaluates a request. Unless the request must wait for the table's module, also ends its
+    /// store read, so that applied writes can be evicted from memory. `module_run` is the module's
+    /// result, if available.
+    fn evaluate_request(
+        &mut self,
+        ctx: &mut GroupContext,
+        loaded_request: LoadedRequest,
+        module_run: Option<&OperationRun>,
+    ) {
+        let read_job = loaded_request.read_job;
+        if !self.run_evaluation(ctx, loaded_request, module_run) {
+            self.core.overlay.end_read(read_job);
+        }
+    }
+
+    /// Evaluates a request and acts on the result. Returns true if the request is now waiting for
+    /// the table's module.
+    fn run_evaluation(
+        &mut self,
+        ctx: &mut GroupContext,
+        mut loaded_request: LoadedRequest,
+        module_run: Option<&OperationRun>,
+    ) -> bool {
+        if self.purge.targets_dropped_table(&self.core, &loaded_request.pending) {
+            reject(ctx, &loaded_request.pending, Rejection::TableDropped);
+            return false;
+        }
+        if !self.derivations.sync(
+            &mut self.core,
+            &self.purge,
+            ctx,
+            loaded_request.pending.request.key.table(),
+        ) {
+            self.core.park(ctx, loaded_request.pending);
+            return false;
+        }
+        let coordinator_timed_out =
+            self.intents.coordinator_timed_out(ctx, &loaded_request.pending.request.kind);
+        loop {
+            let request = &loaded_request.pending.request;
+            let overlay_item = self.core.overlay.item(&request.key, Index::MAX);
+            let (observed_index, latest_item) = match &overlay_item {
+                Some((index, item)) => (*index, item.as_ref()),
+                None => (0, loaded_request.stored_item.as_ref()),
+            };
+            let (dedup_index, dedup_record) = self.find_dedup_record(ctx, &loaded_request);
+            let base = evaluation_context(&self.core, &self.leases, ctx, latest_item);
+            let mut current =
+                EvaluationContext { dedup_record, module_run, coordinator_timed_out, ..base };
+            if is_planted(PlantedBug::DedupExpiredLocally) {
+                current.dedup_horizon_us = 0;
+            }
+            match evaluate::evaluate(request, &current) {
+                Evaluation::Expired => {
+                    if !self.proposer().propose_expiry(ctx, &request.key, latest_item) {
+                        break;
+                    }
+                }
+                Evaluation::NeedsVersionBump(version) => {
+                    if !self.proposer().propose_version_bump(ctx, version) {
+                        break;
+                    }
+                }
+                Evaluation::RunOperation => {
+                    let item = latest_item.cloned();
+                    self.operations.run_operation(&self.core, ctx, loaded_request, item.as_ref());
+                    return true;
+                }
+                Evaluation::Propose { write, returned_item: current } => {
+                    if !self.proposer().propose_and_respond(
+                        ctx,
+                        &loaded_request.pending,
+                        (write, latest_item),
+                        current,
+                    ) {
+                        break;
+                    }
+                    return false;
+                }
+                Evaluation::Respond(response) => {
+                    let observed_index = observed_index.max(dedup_index);
+                    self.core.respond_when_confirmed(
+                        ctx,
+                        loaded_request.pending.sender,
+                        observed_index,
+                        response,
+                    );
+                    return false;
+                }
+                prerequisite => {
+                    match self.intents.handle_prerequisite(
+                        &mut self.core,
+                        ctx,
+                        loaded_request.pending,
+                        prerequisite,
+                    ) {
+                        Some(pending) => loaded_request.pending = pending,
+                        None => return false,
+                    }
+                }
+            }
+        }
+        // Queue the request for later: a proposal was rejected because of backpressure.
+        self.core.park(ctx, loaded_request.pending);
+        false
+    }
+
+    /// Returns a log index and the request's deduplication record, if any. The index is that of the
+    /// recent in-memory write that holds the record, or 0 if there is no such write.
+    fn find_dedup_record<'a>(
+        &'a self,
+        ctx: &GroupContext,
+        loaded_request: &'a LoadedRequest,
+    ) -> (Index, Option<&'a DedupRecord>) {
+        let request = &loaded_request.pending.request;
+        let (index, dedup_record) =
+            match self.core.overlay.dedup_record(&request.key, request.attempt.request_id) {
+                Some((index, dedup_record)) => (index, Some(dedup_record)),
+                None => (0, loaded_request.dedup_record.as_ref()),
+            };
+        let skips_dedup =
+            request.attempt.is_first && is_planted(PlantedBug::LateFirstAttemptApplied);
+        let has_expired = |dedup_record: &DedupRecord| {
+            is_planted(PlantedBug::DedupExpiredLocally)
+                && dedup_record.sent_us < ctx.time_us - DEDUP_RETENTION_US
+        };
+        (index, dedup_record.filter(|record| !skips_dedup && !has_expired(record)))
+    }
+
+    /// Handles the page that the store has read for a range scan.
+    pub fn on_scan_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        job: u64,
+        (epoch, round, pending, committed_txns): (
+            u64,
+            ReadRound,
+            PendingRequest,
+            BTreeSet<StrictRequestId>,
+        ),
+        reply: StorageResult,
+    ) {
+        match reply {
+            _ if epoch != self.core.epoch => self.dispatch_request(ctx, pending),
+            Ok(StrictStoreReply::ScanPage(stored_page)) => {
+                scan::complete_scan_page(
+                    &mut self.proposer(),
+                    ctx,
+                    pending,
+                    round,
+                    (stored_page, committed_txns),
+                );
+            }
+            Ok(_) => {}
+            Err(error) => reject(ctx, &pending, error.into()),
+        }
+        self.core.overlay.end_read(job);
+        self.execute_actions(ctx);
+    }
+
+    /// Evaluates a request with its module result, and starts the item's next queued operation.
+    pub fn on_operation_result(
+        &mut self,
+        ctx: &mut GroupContext,
+        epoch: u64,
+        loaded_request: LoadedRequest,
+        module_run: &OperationRun,
+    ) {
+        let key = loaded_request.pending.request.key.clone();
+        let mut queued_operations = self.operations.finish(&key);
+        if epoch != self.core.epoch {
+            for loaded_request in std::iter::once(loaded_request).chain(queued_operations) {
+                self.core.overlay.end_read(loaded_request.read_job);
+                self.dispatch_request(ctx, loaded_request.pending);
+            }
+            return self.execute_actions(ctx);
+        }
+        if loaded_request.pending.deadline_ms > ctx.now_ms() {
+            self.evaluate_request(ctx, loaded_request, Some(module_run));
+        } else {
+            self.core.overlay.end_read(loaded_request.read_job);
+        }
+        while !self.operations.is_running(&key)
+            && let Some(next) = queued_operations.pop_front()
+        {
+            self.evaluate_request(ctx, next, None);
+        }
+        self.operations.requeue(&key, queued_operations);
+        self.execute_actions(ctx);
+    }
+
+    /// Completes a batched read, given the term change counter that its peer reported.
+    pub fn finish_batched_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        read: BatchedRead,
+        count: TermChangeCount,
+    ) {
+        if self.read_index.finish_batched_read(&mut self.core, ctx, read, count) {
+            self.execute_actions(ctx);
+        }
+    }
+}
